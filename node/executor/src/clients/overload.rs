@@ -10,7 +10,7 @@
 //! The end of a connection can also be hidden behind input that is not being read. The number of
 //! such connections is limited, except for those that are older than the overload.
 
-use crate::connection::load::{Admission, SMALL_BYTES};
+use crate::connection::load::Admission;
 use crate::connection::replies::Replies;
 use crate::connection::{Close, ConnId, Connection, State, Wait};
 use crate::core::Core;
@@ -109,6 +109,7 @@ impl Executor {
                     | Wait::Script
                     | Wait::Load
                     | Wait::AppendOnlyFile
+                    | Wait::HeldReplies
             )
         );
         // A wait for an index starts this timer too.
@@ -129,7 +130,7 @@ impl Executor {
     }
 
     /// Ends a connection whose client has left at a blocking write, whose element would be lost.
-    /// Skips its queries, whose results nobody can read.
+    /// Skips its queries, whose results cannot be delivered.
     #[cold]
     pub(crate) fn check_detached(
         &mut self,
@@ -178,10 +179,7 @@ impl Executor {
     /// Returns how much the driver should read from a connection at once, given its usual amount.
     #[inline]
     pub fn read_bytes(&self, usual: usize) -> usize {
-        match self.core.budget.is_exhausted() {
-            true => usual.min(SMALL_BYTES),
-            false => usual,
-        }
+        usual.min(self.core.budget.read_bytes_max())
     }
 }
 
@@ -214,6 +212,7 @@ pub(crate) fn relieve_overload(ex: &mut Executor) {
     if std::mem::replace(&mut ex.core.budget.is_file_behind, is_file_behind) && !is_file_behind {
         ex.core.wake(Wait::AppendOnlyFile);
     }
+    ex.core.review_held_replies();
     if now_ms >= ex.overload.next_review_ms {
         ex.overload.next_review_ms = now_ms + REVIEW_MS;
         ex.core.settle_accounts();
@@ -367,7 +366,11 @@ fn review_unread(ex: &mut Executor) {
         if c.load.waiting.bytes() > 0 || c.load.admission == Admission::Queued {
             core.dirty.note_change(c);
         }
-        if c.id >= first && c.exceeds_allowance() && has_socket(c) && c.close == Close::Open {
+        if c.id >= first
+            && c.exceeds(core.budget.allowance())
+            && has_socket(c)
+            && c.close == Close::Open
+        {
             unread.push((c.id, c.conn));
         }
     }

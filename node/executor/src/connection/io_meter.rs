@@ -4,7 +4,7 @@
 use super::load::SMALL_BYTES;
 use crate::account::{Account, Charge};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 /// Smaller changes are not charged, so that small commands do not write to shared counters.
 const STEP_BYTES: usize = 1024;
@@ -19,6 +19,7 @@ pub struct IoAccounts {
     /// The bytes reserved for large commands that have not reached the executor yet.
     arriving: Account,
     arriving_max: Arc<AtomicU64>,
+    read_max: Arc<AtomicUsize>,
 }
 
 /// Every command is admitted until the executor sets a limit.
@@ -28,6 +29,7 @@ impl Default for IoAccounts {
             buffers: Account::default(),
             arriving: Account::default(),
             arriving_max: Arc::new(u64::MAX.into()),
+            read_max: Arc::new(usize::MAX.into()),
         }
     }
 }
@@ -39,8 +41,9 @@ impl IoAccounts {
         (bytes >= SMALL_BYTES).then(|| self.buffers.charge(bytes))
     }
 
-    pub(crate) fn set_arriving_max(&self, bytes: u64) {
-        self.arriving_max.store(bytes, Relaxed);
+    pub(crate) fn set_limits(&self, arriving_bytes: u64, read_bytes: usize) {
+        self.arriving_max.store(arriving_bytes, Relaxed);
+        self.read_max.store(read_bytes, Relaxed);
     }
 }
 
@@ -59,6 +62,12 @@ impl IoMeter {
             buffers: Charge::default(),
             arriving: Charge::default(),
         }
+    }
+
+    /// Returns how much the thread should read at once, given its usual amount.
+    #[inline]
+    pub fn read_bytes(&self, usual: usize) -> usize {
+        usual.min(self.accounts.read_max.load(Relaxed))
     }
 
     /// Records the memory of the connection's buffers.
@@ -82,7 +91,7 @@ impl IoMeter {
     /// Returns whether the thread may read the rest of a command of at least `bytes`. If not, it
     /// must pass the input to the executor, which queues the command for admission.
     pub fn admits(&mut self, bytes: usize) -> bool {
-        if bytes < SMALL_BYTES {
+        if bytes < self.read_bytes(SMALL_BYTES) {
             return true;
         }
         let all = &self.accounts;

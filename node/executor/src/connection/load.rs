@@ -6,8 +6,10 @@ use super::side::Side;
 use super::{Close, Connection, OwnedArgv, State};
 use crate::account::Charge;
 
-/// Input and replies below this size are never delayed by the budget.
+/// Input and replies below this size are delayed only if the whole budget is used up.
 pub const SMALL_BYTES: usize = 16 * 1024;
+/// Input below this size, such as a health check, is always read.
+pub(crate) const TINY_BYTES: usize = 1024;
 /// The least that a waiting connection costs, which limits the number of closed ones.
 const WAITING_BYTES_MIN: usize = 4 * 1024;
 /// Approximate memory of a TLS session.
@@ -36,6 +38,8 @@ pub(crate) enum Admission {
 pub(crate) struct Load {
     pub buffers: Charge,
     pub waiting: Charge,
+    /// The part of `waiting` that is held replies.
+    pub held: Charge,
     pub admission: Admission,
     /// The connection is in the list of those that must be measured again.
     pub has_changed: bool,
@@ -160,14 +164,15 @@ impl Connection {
         self.input.is_over() || self.load.has_hung_up || self.out.has_hung_up_elsewhere()
     }
 
-    /// Returns whether an exhausted budget stops reading from this connection.
-    pub(crate) fn exceeds_allowance(&self) -> bool {
+    /// Returns whether an exhausted budget stops reading from this connection, which may buffer
+    /// `allowance` bytes.
+    pub(crate) fn exceeds(&self, allowance: usize) -> bool {
         match self.load.admission {
             Admission::Queued => true,
             Admission::Granted { .. } => false,
             // Until further input arrives, keep reading in order to notice its end.
             Admission::Unneeded => {
-                self.load.waiting.bytes() >= SMALL_BYTES
+                self.load.waiting.bytes() >= (WAITING_BYTES_MIN + allowance).min(SMALL_BYTES)
                     && (self.is_ready() || !self.input.is_empty())
             }
         }

@@ -9,6 +9,8 @@ pub(crate) enum Wait {
     Route,
     /// The commit of earlier writes, while writes are throttled.
     Commit,
+    /// The release of other clients' replies, which have used up the budget.
+    HeldReplies,
     /// The end of a client pause.
     Pause,
     /// The append-only file, which lags or lacks its base.
@@ -60,7 +62,7 @@ impl Wait {
         use Wait::*;
         match self {
             Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import
-            | Export | InheritedWrites => true,
+            | Export | InheritedWrites | HeldReplies => true,
             EarlierWrites | NextPrimary | Query | Directory | Files | Settings | Replies
             | Peers | Feed | ReadRound | SentinelGrace | Claim => false,
         }

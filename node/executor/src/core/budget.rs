@@ -9,8 +9,9 @@
 //! | the rest | commands and replies in connections | Large commands and pipelines are not read. |
 //!
 //! A large command is admitted as a whole, in order of arrival, so that incomplete commands cannot
-//! block each other. Small ones, such as health checks, are always read. `clients/overload.rs`
-//! takes the budget back from clients that have gone.
+//! block each other. If many small ones add up to the whole budget, only tiny ones are read. A tiny
+//! command can have a large reply, so commands about keys also wait while held replies alone use up
+//! the share. `clients/overload.rs` takes the budget back from clients that have gone.
 //!
 //! Connections are measured lazily. A change lists the connection, and [`Core::settle_accounts`]
 //! updates the listed ones before a decision depends on them.
@@ -19,8 +20,8 @@ use super::Core;
 use crate::account::{Account, Charge};
 use crate::connection::batch::Batch;
 use crate::connection::io_meter::IoAccounts;
-use crate::connection::load::{Admission, SMALL_BYTES, parser_bytes};
-use crate::connection::{ConnId, Connection};
+use crate::connection::load::{Admission, SMALL_BYTES, TINY_BYTES, parser_bytes};
+use crate::connection::{ConnId, Connection, Wait};
 use std::collections::{BTreeSet, VecDeque};
 
 /// The budget is this fraction of `maxmemory`, within the range below. With its copies in links and
@@ -41,6 +42,8 @@ const CONNECTION_DIVISOR: u64 = 4;
 const RESERVED_MS: u64 = 2000;
 /// Input after which the accounts are settled.
 const UNSETTLED_BYTES_MAX: u64 = 256 << 10;
+/// Growth of a connection's held replies after which they are charged at once.
+const HELD_STEP_BYTES: usize = 4096;
 /// From this number of arguments, their bookkeeping needs significant memory.
 pub(crate) const MANY_ARGUMENTS: usize = 4096;
 /// Time without progress after which waiting work counts as stalled.
@@ -58,6 +61,12 @@ pub(crate) struct Budget {
     /// The messages that are queued on the cluster bus.
     pub bus: Account,
     waiting: Account,
+    /// The part of `waiting` that is held replies.
+    held: Account,
+    /// Whether commands wait for [`Wait::HeldReplies`]. It ends only when they are woken.
+    pub holds_too_much: bool,
+    /// Whether the connections alone have used up the whole budget.
+    is_overdrawn: bool,
     /// While the connections' share is used up, the ID of the first client that has connected since.
     pub exhausted_from: Option<u64>,
     /// Whether the append-only file has used up the share for writes.
@@ -104,7 +113,47 @@ impl Budget {
     /// Returns whether the connection must not be read for now.
     #[inline]
     pub fn suspends(&self, c: &Connection) -> bool {
-        self.is_exhausted() && c.exceeds_allowance()
+        self.is_exhausted() && c.exceeds(self.allowance())
+    }
+
+    /// Returns the size from which input needs admission.
+    #[inline]
+    pub fn allowance(&self) -> usize {
+        match self.is_overdrawn {
+            true => TINY_BYTES,
+            false => SMALL_BYTES,
+        }
+    }
+
+    /// Returns the most that may be read from a connection at once.
+    #[inline]
+    pub fn read_bytes_max(&self) -> usize {
+        match self.is_exhausted() {
+            true => self.allowance(),
+            false => usize::MAX,
+        }
+    }
+
+    /// Accounts for a reply that has just been held.
+    #[inline]
+    pub fn on_held(&mut self, c: &mut Connection) {
+        if c.out.held_bytes() >= c.load.held.bytes() + HELD_STEP_BYTES {
+            self.charge_held(c, c.waiting_bytes());
+        }
+    }
+
+    fn charge_held(&mut self, c: &mut Connection, waiting: usize) {
+        let bytes = c
+            .out
+            .held_bytes()
+            .min(waiting)
+            .min(self.connection_bytes_max());
+        c.load.held.set(&self.held, bytes);
+        self.holds_too_much |= self.held.get() > self.waiting_bytes_max();
+    }
+
+    fn connection_bytes_max(&self) -> usize {
+        (self.waiting_bytes_max() / CONNECTION_DIVISOR) as usize
     }
 
     /// Charges the lists of arguments that the parser and the pipeline hold during a long command.
@@ -120,8 +169,9 @@ impl Budget {
     /// Updates a connection's charges, and queues it if its command needs admission.
     fn measure(&mut self, c: &mut Connection, now_ms: u64) {
         let (mut waiting, arriving) = (c.waiting_bytes(), c.arriving_bytes());
+        self.charge_held(c, waiting);
         match c.load.admission {
-            _ if arriving < SMALL_BYTES => c.load.admission = Admission::Unneeded,
+            _ if arriving < self.allowance() => c.load.admission = Admission::Unneeded,
             Admission::Granted { offset, at_ms } if offset == command_offset(c) => {
                 let active_ms = at_ms.max(c.activity.last_seen_ms());
                 if self.reserves && now_ms < (at_ms + RESERVED_MS).min(active_ms + STALL_MS) {
@@ -134,7 +184,7 @@ impl Budget {
                 self.queue.push_back(c.conn);
             }
         }
-        let most = (self.waiting_bytes_max() / CONNECTION_DIVISOR) as usize;
+        let most = self.connection_bytes_max();
         c.load.waiting.set(&self.waiting, waiting.min(most));
         if waiting > 0 || c.load.admission == Admission::Queued {
             let is_closed = c.is_peer_closed();
@@ -229,8 +279,21 @@ impl Core {
         }
         let (room, first) = (budget.room(), budget.exhausted_from);
         budget.exhausted_from = (room == 0).then(|| first.unwrap_or(self.next_client_id));
-        budget.io.set_arriving_max(room / 2);
+        budget.is_overdrawn = budget.waiting.get() > budget.bytes_max;
+        budget.io.set_limits(room / 2, budget.read_bytes_max());
         budget.settled_at_bytes = self.stats.bytes_in;
+    }
+
+    /// Wakes the commands that wait for held replies, if enough of those have been released.
+    pub(crate) fn review_held_replies(&mut self) {
+        if !self.budget.holds_too_much {
+            return;
+        }
+        self.settle_accounts();
+        if self.budget.held.get() <= self.budget.waiting_bytes_max() {
+            self.budget.holds_too_much = false;
+            self.wake(Wait::HeldReplies);
+        }
     }
 
     /// Settles the accounts if the input that a connection has just received may matter to them.
@@ -255,9 +318,7 @@ impl Core {
             self.shard.journal.in_flight() > 0
                 && self.now.mono_ms() >= budget.progress_ms + STALL_MS
         };
-        budget.is_exhausted()
-            && budget.waiting.get() > budget.bytes_max
-            && (self.pause().is_some() || is_stalled())
+        budget.is_overdrawn && (self.pause().is_some() || is_stalled())
     }
 
     /// Charges the replies in a batch until an I/O thread has taken them.

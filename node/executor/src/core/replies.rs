@@ -187,6 +187,7 @@ impl Core {
             c.out.limit_held();
         }
         if c.out.held_len() > 0 {
+            self.budget.on_held(c);
             self.holding.add(c);
         }
     }

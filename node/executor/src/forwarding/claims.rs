@@ -161,6 +161,7 @@ pub(crate) fn has_backlog(core: &Core, c: &Connection) -> bool {
                 // Later writes wait for the same reason, and closed connections are woken first.
                 Wait::Route
                 | Wait::Commit
+                | Wait::HeldReplies
                 | Wait::Pause
                 | Wait::AppendOnlyFile
                 | Wait::Script

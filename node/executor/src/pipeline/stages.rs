@@ -33,7 +33,7 @@
 //!    `LOADING`, `MISCONF` or `NOREPLICAS`. Before 9, so that a command that fails anyway does not
 //!    wait for a pause first.
 //! 8. **Check subscriber mode** (`check_subscriber`). After 7 and before 9, for the same reason.
-//! 9. **Wait for a pause** (`check_pause`), or for the base of the append-only file. Before 10,
+//! 9. **Wait for a pause** (`check_pause`), for the budget, or for the append-only file. Before 10,
 //!    because a pause also delays the queueing of a write, as in Valkey. A login then waits for the
 //!    LDAP directory, if it needs to (`wait_for_directory`).
 //! 10. **Queue** the command if a transaction is open. After every stage that can reject, because
@@ -149,6 +149,7 @@ impl Executor {
         if self.core.pause.is_some()
             || self.core.postponed.has_earlier_writes()
             || self.core.budget.is_file_behind
+            || self.core.budget.holds_too_much
             || self.aof.awaits_base(&self.core)
         {
             self.check_pause(attempt)?;
@@ -393,8 +394,9 @@ impl Executor {
         }
     }
 
-    /// Stage 9: delays the command during a pause, or while the append-only file lags or lacks its
-    /// base file. Rejects it if writing that file has failed. A write also lets woken ones go first.
+    /// Stage 9: delays the command during a pause, while too many replies are held, or while the
+    /// append-only file lags or lacks its base file. Rejects it if writing that file has failed. A
+    /// write also lets woken ones go first.
     #[cold]
     fn check_pause(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
@@ -403,6 +405,12 @@ impl Executor {
             return self.end_parked(attempt, Wait::Pause);
         }
         self.await_woken(attempt)?;
+        if self.core.budget.holds_too_much
+            && self.has_flags(id, entry, argv, ABOUT_KEYS)
+            && forwarding::may_delay(self, id, entry)
+        {
+            return self.end_parked(attempt, Wait::HeldReplies);
+        }
         let may_write = self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE));
         let is_behind = may_write && self.core.budget.is_file_behind;
         if !is_behind && !self.waits_for_base(id, entry, argv) {

@@ -65,7 +65,7 @@ impl<F: Fn(Kind, &[u8], ConnId) -> bool> Skips for F {}
 
 /// Approximate memory of a channel's entry and its set of subscribers, without its name.
 const CHANNEL_BYTES: usize = 160;
-/// This many bytes of dropped subscriptions are passed on per turn, however short memory is.
+/// This many bytes of dropped subscriptions are processed per turn, however short memory is.
 const LEFT_BYTES_MIN: usize = 256 << 10;
 
 /// Subscribers by channel. The per-connection view is [`crate::connection::Subscriptions`].
@@ -88,7 +88,7 @@ pub struct Channels {
     /// Names whose subscriber count has changed. `Some` only while other nodes cache the counts.
     changed: Option<Vec<(Kind, Box<[u8]>)>>,
     /// Further such names, which have lost a subscriber. One client can drop any number at once,
-    /// so they are passed on as memory allows.
+    /// so they are processed as memory allows.
     left: BTreeSet<(Kind, Box<[u8]>)>,
 }
 

@@ -147,6 +147,40 @@ fn held_replies_are_within_the_budget() {
 }
 
 #[test]
+fn commands_wait_while_held_replies_fill_the_budget() {
+    let mut t = small_node();
+    let writer = t.connect();
+    t.send(
+        writer,
+        &format!("RPUSH l {}\n", "x".repeat(50_000)).repeat(10),
+    );
+    let clients = crowd(&mut t, 100, b"LRANGE l 0 -1\r\n");
+    assert!(t.ex.core.budget.waiting_bytes() < 36 << 20);
+    let probe = crowd(&mut t, 1, b"PING\r\n")[0].0;
+    assert_eq!(t.read(probe), "+PONG\n");
+    t.commit_all();
+    (0..3).for_each(|_| turn(&mut t, 0));
+    assert_eq!(t.read(clients[99].0).lines().count(), 21);
+}
+
+#[test]
+fn many_small_commands_are_within_the_budget() {
+    let mut t = small_node();
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$15000\r\n{:015000}\r\n", 0);
+    let mut clients = crowd(&mut t, 5000, set.as_bytes());
+    assert!(t.ex.core.stats.bytes_in < 56 << 20);
+    for _ in 0..40 {
+        t.commit_all();
+        t.journal().entries.clear();
+        turn(&mut t, 1);
+        for (id, rest) in &mut clients {
+            feed(&mut t, *id, rest);
+        }
+    }
+    assert!(clients.iter().all(|(id, _)| t.read(*id) == "+OK\n"));
+}
+
+#[test]
 fn closed_connections_do_not_count_towards_maxclients() {
     let mut t = Test::with(true, &[("maxclients", "2")]);
     let clients = crowd(&mut t, 2, b"INCR n\r\n");

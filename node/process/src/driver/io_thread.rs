@@ -460,7 +460,8 @@ impl IoThread {
         }
         let ahead = wire.meter.charge_ahead(wire.gathered_capacity());
         wire.flow.set_holds_input(true);
-        let (read, room) = wire.read(&mut self.buffer);
+        let len = wire.meter.read_bytes(READ_BYTES);
+        let (read, room) = wire.read(&mut self.buffer[..len]);
         if !matches!(read, Ok((1.., _))) {
             wire.flow.set_holds_input(false);
         }
