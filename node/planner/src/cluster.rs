@@ -3,6 +3,7 @@
 //! A node is the authority on itself, and a serving primary on its shard. Other nodes' reports only
 //! fill in for those that are missing.
 
+use crate::announced::Announced;
 use crate::differences::unify_users;
 use crate::lock::Operation;
 use crate::remnants::Remnants;
@@ -27,6 +28,7 @@ pub struct Cluster {
     pub addresses: BTreeMap<String, String>,
     /// Why an address did not answer.
     pub errors: BTreeMap<String, String>,
+    pub announced: Announced,
     /// The addresses of nodes that were down while their shard was removed, and still have its log.
     /// Their reports are ignored, and `nodes` omits them and the former members of their shard.
     pub orphans: BTreeSet<String>,
@@ -162,6 +164,7 @@ impl Cluster {
         let Remnants { orphans, hidden } = remnants;
         let mut reports = observation.reports();
         reports.retain(|(_, report)| !orphans.contains(&*report.me.id));
+        self.announced = Announced::check(observation, &reports);
         for (address, probe) in &observation.probes {
             match &probe.report {
                 Ok(report) if orphans.contains(&*report.me.id) => {

@@ -12,6 +12,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod announced;
 pub mod cluster;
 mod compatibility;
 mod condition;

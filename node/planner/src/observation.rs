@@ -1,5 +1,6 @@
 //! The results of querying nodes, and the discovery of further nodes from them.
 
+use crate::announced::Announced;
 use crate::report::{NodeReport, listed_address};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,6 +68,7 @@ impl Observation {
         let answered: BTreeSet<_> = reports.iter().map(|(_, it)| &it.me.id).collect();
         let is_new = |address: &String| !self.probes.contains_key(address);
         let mut pending: BTreeSet<String> = self.seeds.iter().cloned().collect();
+        pending.extend(Announced::check(self, &reports).pending);
         for (_, report) in reports {
             for peer in report.peers.iter().filter(|it| !answered.contains(&it.id)) {
                 pending.extend(peer.addresses(self.is_tls).into_iter().find(is_new));

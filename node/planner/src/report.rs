@@ -66,6 +66,8 @@ pub struct NodeReport {
     pub lacks_directory: bool,
     /// In a cluster, whether the node reports `cluster_state:ok`.
     pub is_routing: bool,
+    /// `cluster-replica-no-failover`.
+    pub refuses_failover: bool,
     /// The other nodes on the cluster bus, except those whose handshake is incomplete.
     pub peers: Vec<Peer>,
     /// Identifies the node's [view](crate::shared_view), if others can have the same.

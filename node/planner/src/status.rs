@@ -6,6 +6,7 @@
 
 mod conditions;
 mod copies;
+mod failover;
 mod hosts;
 mod nodes;
 mod shards;
@@ -207,6 +208,7 @@ impl Status {
             problems.extend(nodes.iter().flat_map(|node| nodes::problems(&view, node)));
             problems.extend(system::problems(&view, operation.as_ref()));
             problems.extend(hosts::overcommitted(cluster));
+            problems.extend(failover::problems(&view));
         }
         if operation.as_ref().is_some_and(|it| it.is_running) {
             // The operation is about to use or remove these, and their remedies would undo it.
@@ -231,13 +233,18 @@ impl Status {
         status
     }
 
-    /// Returns whether a wait for health is over. An overcommitted host does not prolong it,
-    /// because the nodes are ready, and only a change of the configuration ends that warning.
+    /// Returns whether a wait for health is over. Some warnings do not prolong it, because the
+    /// nodes are ready, and only a change of the configuration ends them.
     pub fn is_settled(&self) -> bool {
+        let lasting = [
+            hosts::OVERCOMMITTED,
+            failover::NO_FAILOVER,
+            failover::ADDRESS_UNREACHABLE,
+        ];
         let awaited = self
             .problems
             .iter()
-            .filter(|it| it.kind != hosts::OVERCOMMITTED);
+            .filter(|it| !lasting.contains(&it.kind));
         Verdict::of(awaited) == Verdict::Healthy
     }
 

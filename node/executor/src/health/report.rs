@@ -76,6 +76,7 @@ impl Executor {
                 !info.is_empty() && info.lines().all(|it| it.contains("status=unhealthy"))
             }),
             is_routing: mode.is_cluster() && routing.is_some_and(|it| it.is_healthy),
+            refuses_failover: config.yes("cluster-replica-no-failover"),
             peers: Vec::new(),
             view_digest: None,
             open_bus: None,

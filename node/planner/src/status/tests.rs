@@ -1,3 +1,4 @@
+mod failovers;
 mod outages;
 mod risks;
 

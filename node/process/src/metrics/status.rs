@@ -96,7 +96,9 @@ impl Gatherer {
         };
         observation.probes.insert(address, own);
         self.probe_all(&mut observation, auth.into()).await;
-        let cluster = Cluster::new(&observation);
+        let mut cluster = Cluster::new(&observation);
+        // This node has not connected to its own address, and may be behind a NAT.
+        cluster.announced = Default::default();
         let incomplete = if cluster.errors.values().any(|error| error == DENIED) {
             r#""denied""#
         } else if cluster.nodes.values().any(|node| !node.answers()) {

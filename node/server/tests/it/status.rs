@@ -137,20 +137,22 @@ fn the_risks_of_a_plain_shard_are_reported() {
             .client(node)
             .ok("ACL SETUSER copy on >new +@all ~* &*");
     }
-    expect(cluster, "status", a, 0, "HEALTHY");
+    expect(cluster, "status", a, 1, "cannot fail over");
+    let settled = "status --wait-healthy 0";
+    expect(cluster, settled, a, 0, "cannot fail over");
 
     // The primary needs its password after a failover.
     cluster
         .client(a)
         .ok("CONFIG SET primaryuser copy primaryauth old");
-    expect(cluster, "status", a, 1, "rejected the password");
+    expect(cluster, settled, a, 1, "rejected the password");
     cluster.client(a).ok("CONFIG SET primaryauth new");
-    expect(cluster, "status", a, 0, "HEALTHY");
+    expect(cluster, settled, a, 0, "cannot fail over");
 
     cluster
         .client(b)
         .ok("CONFIG SET primaryuser copy primaryauth old");
-    expect(cluster, "status", a, 1, "rejected the password");
+    expect(cluster, settled, a, 1, "rejected the password");
     cluster.client(a).run("CLIENT KILL TYPE replica");
     expect(cluster, "status --json", a, 1, "replication_stopped");
     // The permissions that Valkey documents suffice for a failover.
@@ -160,7 +162,7 @@ fn the_risks_of_a_plain_shard_are_reported() {
             .ok("ACL SETUSER copy -@all +psync +replconf +ping");
     }
     cluster.client(b).ok("CONFIG SET primaryauth new");
-    expect(cluster, "status", a, 0, "HEALTHY");
+    expect(cluster, settled, a, 0, "cannot fail over");
 
     for node in [a, b] {
         cluster.client(node).ok("CONFIG SET maxmemory 75%");
