@@ -18,6 +18,38 @@ pub fn is_absent(e: &io::Error) -> bool {
     ) || e.raw_os_error() == Some(EAFNOSUPPORT)
 }
 
+#[cfg(not(madsim))]
+thread_local! {
+    static RESOLVED: std::cell::RefCell<Resolved> = const { std::cell::RefCell::new(Resolved(Vec::new())) };
+}
+
+/// Host names that were resolved in advance for a thread that must not block.
+#[cfg(not(madsim))]
+#[derive(Debug)]
+pub struct Resolved(Vec<(String, Result<SocketAddr, String>)>);
+
+#[cfg(not(madsim))]
+impl Resolved {
+    /// Blocks until each name has been resolved or has failed.
+    pub fn new(names: &[String]) -> Resolved {
+        let entry = |name: &String| (name.clone(), resolve(name, 0).map_err(|e| e.to_string()));
+        Resolved(names.iter().map(entry).collect())
+    }
+
+    /// Makes [`listen_tcp`] use these results on the current thread, in place of earlier ones.
+    pub fn install(self) {
+        RESOLVED.set(self);
+    }
+
+    fn get(&self, name: &str, port: u16) -> Option<io::Result<SocketAddr>> {
+        let mut result = self.0.iter().find(|it| it.0 == name)?.1.clone();
+        if let Ok(address) = &mut result {
+            address.set_port(port);
+        }
+        Some(result.map_err(io::Error::other))
+    }
+}
+
 /// Resolves a host name to its first address.
 #[cfg(not(madsim))]
 fn resolve(name: &str, port: u16) -> io::Result<SocketAddr> {
@@ -76,7 +108,9 @@ pub fn listen_tcp(host: &str, port: u16, backlog: i32) -> io::Result<TcpListener
     let address: SocketAddr = match host {
         "*" => ([0, 0, 0, 0], port).into(),
         "::*" => ([0u16; 8], port).into(),
-        name => resolve(name, port)?,
+        name => RESOLVED
+            .with_borrow(|it| it.get(name, port))
+            .unwrap_or_else(|| resolve(name, port))?,
     };
     let socket = socket_for(address)?;
     socket.set_reuse_address(true)?;
@@ -111,6 +145,17 @@ mod tests {
     fn congestion(socket: &impl std::os::fd::AsFd) -> Vec<u8> {
         let name = socket2::SockRef::from(socket).tcp_congestion();
         name.expect("a name")
+    }
+
+    #[test]
+    fn installed_results_replace_the_resolver() {
+        let address = SocketAddr::from(([127, 0, 0, 2], 1));
+        Resolved(vec![("localhost".into(), Ok(address))]).install();
+        let listener = listen_tcp("localhost", 0, 1).expect("a port");
+        let bound = listener.local_addr().expect("bound");
+        assert!(bound.ip() == address.ip() && bound.port() != 1);
+        Resolved(vec![("localhost".into(), Err("unknown".into()))]).install();
+        assert!(listen_tcp("localhost", 0, 1).is_err());
     }
 
     #[test]

@@ -139,6 +139,11 @@ impl Host for StdHost {
         Ticks::new()
     }
 
+    fn resolve_bind(&self, names: &[String]) -> Box<dyn FnOnce() + Send> {
+        let resolved = holdfast_net::listen::Resolved::new(names);
+        Box::new(move || resolved.install())
+    }
+
     fn can_listen(&self, old: &Config, new: &Config) -> Result<(), (&'static str, &'static str)> {
         crate::driver::listeners::can_listen(old, new)
     }

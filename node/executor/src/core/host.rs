@@ -136,6 +136,12 @@ pub trait Host: Send {
         Default::default()
     }
 
+    /// Resolves host names in `bind`, which may block. Once the executor has called the result, it
+    /// can listen on them without blocking.
+    fn resolve_bind(&self, _names: &[String]) -> Box<dyn FnOnce() + Send> {
+        Box::new(|| ())
+    }
+
     /// Checks that the server can listen on the addresses of the new configuration.
     ///
     /// # Errors

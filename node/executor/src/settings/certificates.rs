@@ -1,4 +1,4 @@
-//! Loads the TLS and LDAP certificates for a parked `CONFIG SET` on another thread.
+//! Loads certificates and resolves the names in `bind` for a parked `CONFIG SET` on another thread.
 //!
 //! Each client has its own thread, so that a command can replace files that are stalled.
 
@@ -11,15 +11,29 @@ use crate::core::Core;
 use crate::core::host::{Host, InstallTls};
 use crate::executor::Executor;
 use holdfast_config::{Config, DIRECTIVES, lookup};
+use std::net::IpAddr;
 
 /// Limits the threads. Further clients wait for one of them to finish.
 const LOADERS_MAX: usize = 16;
 
 pub(super) const TLS: &str = "tls-";
 pub(super) const LDAP: &str = "ldap.";
+/// The directives that reopen the listeners.
+const LISTENING: [&str; 3] = ["bind", "port", "tls-port"];
 
 fn is_relevant(name: &str) -> bool {
-    name.starts_with(TLS) || name.starts_with(LDAP) || name == "dir"
+    name.starts_with(TLS) || name.starts_with(LDAP) || name == "dir" || LISTENING.contains(&name)
+}
+
+/// Returns the host names that setting the directives `names` must resolve.
+fn hosts_to_resolve(config: &Config, names: &[&str]) -> Vec<String> {
+    if !names.iter().any(|it| LISTENING.contains(it)) {
+        return Vec::new();
+    }
+    let words = config.get("bind").split_whitespace();
+    let hosts = words.map(|it| it.strip_prefix('-').unwrap_or(it));
+    let hosts = hosts.filter(|it| !matches!(*it, "*" | "::*") && it.parse::<IpAddr>().is_err());
+    hosts.map(str::to_owned).collect()
 }
 
 /// What a `CONFIG SET` loads.
@@ -28,6 +42,7 @@ struct Inputs {
     values: Vec<String>,
     loads_tls: bool,
     loads_ldap: bool,
+    hosts: Vec<String>,
 }
 
 impl Inputs {
@@ -36,10 +51,12 @@ impl Inputs {
         let [loads_tls, loads_ldap] =
             [TLS, LDAP].map(|prefix| names.iter().any(|it| it.starts_with(prefix)));
         let relevant = DIRECTIVES.iter().filter(|it| is_relevant(it.name));
-        (loads_tls || loads_ldap).then(|| Inputs {
+        let hosts = hosts_to_resolve(config, names);
+        (loads_tls || loads_ldap || !hosts.is_empty()).then(|| Inputs {
             values: relevant.map(|it| config.get(it.name).to_owned()).collect(),
             loads_tls,
             loads_ldap,
+            hosts,
         })
     }
 
@@ -47,6 +64,7 @@ impl Inputs {
         Loaded {
             directory: self.loads_ldap.then(|| host.open_directory(config)),
             tls: self.loads_tls.then(|| host.prepare_tls(config)),
+            addresses: (!self.hosts.is_empty()).then(|| host.resolve_bind(&self.hosts)),
         }
     }
 }
@@ -55,6 +73,7 @@ impl Inputs {
 pub(super) struct Loaded {
     pub directory: Option<Result<Option<Box<dyn Directory>>, String>>,
     pub tls: Option<Result<InstallTls, String>>,
+    pub addresses: Option<Box<dyn FnOnce() + Send>>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -173,4 +192,21 @@ pub(super) fn take(
         Some(all.remove(at).1)
     });
     planned.unwrap_or_else(|| inputs.load(&*ex.core.host, new))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_host_names_in_bind_need_a_thread() {
+        let mut config = Config::default();
+        assert!(Inputs::of(&config, &["bind"]).is_none());
+        config.force("bind", "::1 a -b").expect("set");
+        for name in LISTENING {
+            assert!(is_relevant(name));
+            assert_eq!(Inputs::of(&config, &[name]).expect(name).hosts, ["a", "b"]);
+        }
+        assert!(Inputs::of(&config, &["dir"]).is_none());
+    }
 }

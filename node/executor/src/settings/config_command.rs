@@ -150,15 +150,24 @@ fn set_checked(
     client: Option<ConnId>,
 ) -> Result<Vec<&'static str>, SetError> {
     let protected = client.is_some_and(|id| may_set_protected(&ex.core, id));
-    let set = new.set_all(pairs, protected).and_then(|names| {
-        match ex.core.host.can_listen(&ex.core.config, new) {
-            Ok(()) => Ok(names),
-            Err((name, reason)) => Err(SetError::Refused {
-                name: name.to_string(),
-                reason: reason.to_string(),
-            }),
-        }
-    });
+    let names = new.set_all(pairs, protected)?;
+    // Reload even if no value changed. This is how operators load new certificates from the same
+    // paths.
+    let Loaded {
+        directory,
+        tls,
+        addresses,
+    } = certificates::take(ex, client, new, &names);
+    if let Some(install) = addresses {
+        install();
+    }
+    let set = match ex.core.host.can_listen(&ex.core.config, new) {
+        Ok(()) => Ok(names),
+        Err((name, reason)) => Err(SetError::Refused {
+            name: name.to_string(),
+            reason: reason.to_string(),
+        }),
+    };
     let set = set.and_then(|names| match names.iter().find(|name| **name == "dir") {
         Some(name) => match ex.core.host.can_use_dir(&new.dir()) {
             Ok(()) => Ok(names),
@@ -213,9 +222,6 @@ fn set_checked(
         let name = name.unwrap_or(&prefix).to_string();
         SetError::Refused { name, reason }
     };
-    // Reload even if no value changed. This is how operators load new certificates from the same
-    // paths.
-    let Loaded { directory, tls } = certificates::take(ex, client, new, &names);
     let directory = directory.transpose().map_err(|it| refusal(LDAP, it))?;
     // The remaining steps come last because they take effect immediately.
     if names.iter().any(|name| name.starts_with("oom-score-adj")) {
