@@ -13,6 +13,8 @@
 
 use holdfast_config::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Descriptors that every node has open shortly after startup.
@@ -24,6 +26,9 @@ const SPARE_FILES: [u64; 2] = [32, 256];
 /// unauthenticated peers. Without them, such links could use up the descriptors that the log needs
 /// once `maxclients` is reached. If the kernel does not grant them, `maxclients` is not reduced.
 const LINK_FILES: u64 = 10_000;
+/// Descriptors that a process opens after its client listeners and I/O threads: without peers, and
+/// with those of one shard.
+const LATE_FILES: [i32; 2] = [4, 24];
 
 static HAS_PEERS: AtomicBool = AtomicBool::new(false);
 
@@ -131,6 +136,25 @@ pub fn raise(config: &mut Config, has_peers: bool) {
         // Cannot fail: the value is within the directive's range.
         let _ = config.force("maxclients", &possible.to_string());
     }
+}
+
+/// Checks that a client will fit. The client listeners and I/O threads must exist, but no port may
+/// accept connections yet, so that these cannot prevent a start.
+///
+/// # Errors
+/// Fails if the descriptor limit is too low.
+pub fn check_room() -> io::Result<()> {
+    let next = io::stderr().as_fd().try_clone_to_owned();
+    let late = LATE_FILES[usize::from(HAS_PEERS.load(Ordering::Relaxed))];
+    let budget = Budget::current();
+    if next.is_ok_and(|it| budget.admits(Port::Client, it.as_raw_fd() + late)) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "The limit of {} open files leaves no room for clients. Raise it ('ulimit -n', or \
+         LimitNOFILE of a systemd service), or lower io-threads.",
+        budget.files
+    )))
 }
 
 #[cfg(test)]

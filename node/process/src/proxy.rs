@@ -106,6 +106,7 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
     executor.become_proxy(options.splits_commands, options.replica_reads.clone());
     watch_signals(handle.clone())?;
     let driver = MioDriver::new(parts, executor, clock, tls.clone())?;
+    file_limit::check_room()?;
     tracing::info!("Listening on {}", listeners.join(", "));
     crate::metrics::start_for_proxy(&config, handle.clone())?;
     let parts = Parts {

@@ -263,6 +263,7 @@ fn start(
     // its log.
     let is_ready = config.get("durability") != "quorum" && !executor.is_loading();
     let mut driver = MioDriver::new(parts, executor, clock, tls.clone())?;
+    file_limit::check_room()?;
     driver.set_title(title);
     crate::metrics::start(&config, handle.clone(), tls.clone())?;
     if let Some(inbox) = control_inbox {

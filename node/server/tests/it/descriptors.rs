@@ -6,6 +6,8 @@ use crate::harness::{Client, Cluster};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::io::Write;
 use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
 
 const FILES: u64 = 256;
 
@@ -68,4 +70,19 @@ fn full_listeners_leave_descriptors_for_files_peers_and_probes() {
         words(&it.client(replica).run("SET key new")) == "OK"
     });
     assert!(!cluster.log(primary).contains("Too many open files"));
+}
+
+#[test]
+fn a_node_without_room_for_clients_does_not_start() {
+    for (files, directive) in [(64, "durability quorum"), (128, "io-threads 32")] {
+        let mut cluster = Cluster::new();
+        let node = cluster.add_node(&[directive]);
+        let (server, mut shell) = (cluster.command(node), Command::new("sh"));
+        shell
+            .arg("-c")
+            .arg(format!("ulimit -n {files} && exec \"$0\" \"$@\""));
+        shell.arg(server.get_program()).args(server.get_args());
+        let (is_ok, output) = crate::tools::run(&mut shell, Duration::from_secs(60));
+        assert!(!is_ok && output.contains("no room for clients"), "{output}");
+    }
 }
