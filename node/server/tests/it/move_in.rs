@@ -849,7 +849,8 @@ fn old_server_stays_a_replica_after_a_restart() {
     cluster.spawn_by(old, command);
     cluster.wait_answers(old);
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
-    migrated(&cluster, both, &["--finish", "--yes"]);
+    let output = migrated(&cluster, both, &["--finish", "--yes"]);
+    assert!(output.contains("a restart may undo that"), "{output}");
     assert!(!names_primary(&config_file(&cluster, old)));
     assert!(config_file(&cluster, old).contains("min-replicas-to-write 1000000"));
 

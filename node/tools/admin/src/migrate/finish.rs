@@ -55,7 +55,10 @@ impl Move {
             self.from.place
         ));
         self.screen.line(&match fenced {
-            Ok(()) => format!("It rejects writes. To reuse it, run {}.", fence::REMEDY),
+            Ok(()) => format!(
+                "It is set to reject writes, but a restart may undo that. To reuse it, run {}.",
+                fence::REMEDY
+            ),
             Err(error) => format!(
                 "Warning: {} accepts writes again, and they are lost. Stop it now. It could not be \
                  made to reject them: {error}",
