@@ -58,12 +58,12 @@ impl Dialer {
         self.lock().failures.values().next().cloned()
     }
 
-    /// Returns the host and client port of each node whose last link did not fail to open.
-    pub(super) fn reachable(&self) -> Vec<(String, u16)> {
+    /// Returns the hosts and client port of each node whose last link did not fail to open.
+    pub(super) fn reachable(&self) -> Vec<(Vec<String>, u16)> {
         let known = self.lock();
         let nodes = known.listing.nodes.iter();
         let nodes = nodes.filter(|it| !known.failures.contains_key(&it.id));
-        nodes.map(|it| (it.hosts[0].clone(), it.port)).collect()
+        nodes.map(|it| (it.hosts.clone(), it.port)).collect()
     }
 
     pub(super) async fn open(&self, host: &str, port: u16, is_tls: bool) -> io::Result<PeerStream> {

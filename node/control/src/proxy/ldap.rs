@@ -11,7 +11,7 @@ use holdfast_resp::reply::Reply;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Limits on the logins that are being verified, and on those that wait for their turn.
 const RUNNING_MAX: usize = 16;
@@ -19,6 +19,8 @@ const WAITING_MAX: usize = 1024;
 /// The number of nodes that are tried, and the timeout for each.
 const ATTEMPTS_MAX: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a node's host name is tried in addition to its IP address.
+const FALLBACK_DELAY: Duration = Duration::from_millis(100);
 
 struct Request {
     client: ConnId,
@@ -72,19 +74,53 @@ pub(super) fn start(dialer: &Dialer, executor: &ExecutorHandle) -> Box<dyn Direc
 
 async fn log_in(dialer: &Dialer, request: &Request) -> Verdict {
     let nodes = dialer.reachable().into_iter().take(ATTEMPTS_MAX);
-    for (host, port) in nodes {
+    for (hosts, port) in nodes {
         if request.verdict.is_closed() {
             break;
         }
         let attempt = async {
-            let mut stream = commands::connect(dialer, &host, port).await?;
-            call(&mut stream, &[b"AUTH", &request.name, &request.password]).await
+            let by_ip = async { commands::connect(dialer, hosts.first()?, port).await.ok() };
+            let by_name = async { commands::connect(dialer, hosts.get(1)?, port).await.ok() };
+            let mut stream = with_fallback(by_ip, by_name).await?;
+            call(&mut stream, &[b"AUTH", &request.name, &request.password])
+                .await
+                .ok()
         };
         match timeout(TIMEOUT, attempt).await {
-            Ok(Ok(reply)) if reply.is_ok() => return Verdict::Accepted,
-            Ok(Ok(Reply::Error(it))) if it.starts_with(b"WRONGPASS") => return Verdict::Refused,
+            Ok(Some(reply)) if reply.is_ok() => return Verdict::Accepted,
+            Ok(Some(Reply::Error(it))) if it.starts_with(b"WRONGPASS") => return Verdict::Refused,
             _ => {}
         }
     }
     Verdict::Unavailable
+}
+
+/// Returns the first success.
+async fn with_fallback<T>(
+    first: impl Future<Output = Option<T>>,
+    second: impl Future<Output = Option<T>>,
+) -> Option<T> {
+    let second = async {
+        sleep(FALLBACK_DELAY).await;
+        second.await
+    };
+    tokio::select! {
+        biased;
+        Some(it) = first => Some(it),
+        Some(it) = second => Some(it),
+        else => None,
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use std::future::{pending, ready};
+
+    #[tokio::test]
+    async fn the_fallback_replaces_an_attempt_that_fails_or_hangs() {
+        assert_eq!(with_fallback(ready(None), ready(Some(2))).await, Some(2));
+        assert_eq!(with_fallback(pending(), ready(Some(2))).await, Some(2));
+        assert_eq!(with_fallback(ready(None::<u8>), ready(None)).await, None);
+    }
 }
