@@ -150,7 +150,7 @@ impl BoxedType for Json {
 }
 
 /// Collects the settings and call properties that affect a command's behaviour.
-fn context(engine: &Engine, call: &Call<'_>) -> Context {
+fn context(engine: &Engine, call: &Call<'_>, key: &[u8]) -> Context {
     let config = engine.config();
     Context {
         dialect: match config.names_redis {
@@ -167,7 +167,15 @@ fn context(engine: &Engine, call: &Call<'_>) -> Context {
             Mode::Apply => usize::MAX,
             _ => call.reply.bytes_left(),
         },
-        budget: Budget::within(call.room()),
+        budget: Budget::within(call.room(), [key].into_iter()),
+    }
+}
+
+/// Like [`context`], for all updates of `JSON.MSET` together.
+fn mset_context(engine: &Engine, call: &Call<'_>) -> Context {
+    Context {
+        budget: Budget::within(call.room(), call.argv[1..].chunks(3).map(|set| set[0])),
+        ..context(engine, call, call.arg(1))
     }
 }
 
@@ -230,7 +238,7 @@ fn read(
     key: &[u8],
     args: &[&[u8]],
 ) -> CmdResult {
-    let context = context(engine, call);
+    let context = context(engine, call, key);
     let mut document = match engine.read::<Json>(call, key) {
         Ok(json) => json.map(|json| json.document().clone()),
         Err(error) => {
@@ -269,7 +277,7 @@ fn change(
         run(command, context, document, args)
     });
     if result == Err(CmdError::WRONG_TYPE) {
-        let context = context(engine, call);
+        let context = context(engine, call, key);
         check_args(command, &context, args).map_err(|fault| failed(call, &fault))?;
         return Err(wrong_type(&context, CmdError::WRONG_TYPE));
     }
@@ -285,7 +293,7 @@ fn change_by<'a>(
     key: &[u8],
     act: impl FnOnce(&Context, &mut Option<Document>) -> Result<Outcome<'a>, Fault>,
 ) -> Result<Reply, CmdError> {
-    let context = context(engine, call);
+    let context = context(engine, call, key);
     let mut new = None;
     let result = match engine.write::<Json>(call, key)? {
         Some(json) => {
@@ -363,7 +371,7 @@ fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if let Some(at) = (4..argv.len()).find(|at| call.arg_is(*at, "FPHA")) {
         let precision = Precision::parse(call.arg(at + 1));
         let precision = precision.ok_or(CmdError::Static("ERR invalid FPHA type"))?;
-        let text = precision.round_arrays(&context(engine, call), argv[3]);
+        let text = precision.round_arrays(&context(engine, call, argv[1]), argv[3]);
         rounded = text.map_err(|fault| failed(call, &fault))?;
         args = [&[argv[2], &rounded[..]], &argv[4..at], &argv[at + 2..]]
             .concat()
@@ -376,7 +384,7 @@ fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn mget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let last = call.argv.len() - 1;
-    let context = context(engine, call);
+    let context = context(engine, call, call.arg(1));
     call.reply_array(last - 1);
     for at in 1..last {
         let document = match engine.read::<Json>(call, call.arg(at)) {
@@ -397,7 +405,7 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if argv.len() % 3 != 1 {
         return Err(CmdError::wrong_arity("json.mset"));
     }
-    let context = context(engine, call);
+    let context = mset_context(engine, call);
     let mut all = Vec::with_capacity(argv.len() / 3);
     for set in argv[1..].chunks(3) {
         let json = engine
@@ -406,10 +414,13 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let to_set = ToSet::check(&context, json.map(Json::document), set[1], set[2]);
         all.push((set[0], to_set.map_err(|fault| failed(call, &fault))?));
     }
-    let may_branch = |path: &[u8]| {
-        path.iter().any(|byte| b"*,:?".contains(byte)) || path.windows(2).any(|it| it == b"..")
+    // Such a path can branch, or have a name for which the whole enclosing value is logged.
+    let may_multiply = |path: &[u8]| {
+        path.len() > 4096
+            || path.iter().any(|byte| b"*,:?\\ \0".contains(byte))
+            || path.windows(2).any(|it| it == b"..")
     };
-    if argv[1..].chunks(3).any(|set| may_branch(set[1])) {
+    if argv[1..].chunks(3).any(|set| may_multiply(set[1])) {
         check_repeated_keys(engine, call, &all)?;
     }
     for (key, to_set) in all {
@@ -430,10 +441,7 @@ fn check_repeated_keys(
     call: &mut Call<'_>,
     updates: &[(&[u8], ToSet<'_>)],
 ) -> Result<(), CmdError> {
-    let context = Context {
-        has_copies: false,
-        ..context(engine, call)
-    };
+    let context = mset_context(engine, call);
     let mut by_key = BTreeMap::<_, Vec<_>>::new();
     for (key, to_set) in updates {
         by_key.entry(*key).or_default().push(to_set);

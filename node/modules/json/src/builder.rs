@@ -274,15 +274,25 @@ fn without_repeated(object: Node<'_>) -> Option<Piece> {
     let Value::Object(members) = object.value() else {
         unreachable!("only objects have names");
     };
-    let last: HashMap<&[u8], Node<'_>> = members.iter().collect();
-    if last.len() == members.len() {
+    // Some hashes collide in any large object, and a map of all names takes many times its size.
+    let mut marks: Vec<u32> = members.iter().map(|(name, _)| mark(name)).collect();
+    marks.sort_unstable();
+    marks = marks
+        .chunk_by(|a, b| a == b)
+        .filter_map(|run| run.get(1).copied())
+        .collect();
+    let collides = |name: &[u8]| marks.binary_search(&mark(name)).is_ok();
+    let (mut last, mut has_repeated) = (HashMap::<&[u8], Node<'_>>::new(), false);
+    for (name, value) in members.iter().filter(|it| collides(it.0)) {
+        has_repeated |= last.insert(name, value).is_some();
+    }
+    if !has_repeated {
         return None;
     }
-    let mut last = last;
     let mut builder = Builder::new();
     builder.begin(true);
-    for (name, _) in members {
-        if let Some(value) = last.remove(name) {
+    for (name, value) in members {
+        if let Some(value) = last.remove(name).or((!collides(name)).then_some(value)) {
             builder.name(name);
             builder.copy(value);
         }

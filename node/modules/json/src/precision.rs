@@ -32,6 +32,8 @@ impl Precision {
     ///
     /// Fails if `text` is not JSON, or if such an element is out of the type's range.
     pub fn round_arrays(self, context: &Context, text: &[u8]) -> Result<Vec<u8>, Fault> {
+        // Rounding turns `1,` into `1.0,`.
+        context.budget.allocate(2 * text.len())?;
         let mut builder = Builder::new();
         self.copy(context.parse_document(text)?.0.root(), &mut builder)?;
         Ok(builder.build().to_text())

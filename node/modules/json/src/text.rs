@@ -388,11 +388,17 @@ impl Node<'_> {
             Value::Object(items) if !format.is_plain() => {
                 write_formatted(out, items, true, format, level, max)
             }
+            _ if self.is_longer_than(max.saturating_sub(out.len())) => false,
             _ => {
                 self.write(out);
                 out.len() <= max
             }
         }
+    }
+
+    /// Returns whether the compact text exceeds `max` bytes, without decoding a value far below that.
+    fn is_longer_than(self, max: usize) -> bool {
+        !matches!(self, Node::Packed(bytes) if bytes.len() <= max / 6) && self.text_len() > max
     }
 }
 
@@ -429,6 +435,9 @@ fn write_formatted(
             return false;
         }
         if object {
+            if name.len() > PIECE && out.len() + name_len(name) > max {
+                return false;
+            }
             write_string(out, name);
             out.push(b':');
             out.extend_from_slice(format.space);

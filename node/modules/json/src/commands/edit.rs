@@ -137,12 +137,18 @@ pub fn is_bulk(document: &Document, places: usize) -> bool {
     places > FEW && places * PIECE > document.text_len()
 }
 
+/// Once the keys and paths in its effects exceed both this and the document's size, an update
+/// continues in bulk.
+pub const ADDRESS_BYTES: usize = 64 << 10;
+
 /// Edits a document and records the corresponding effects for replicas.
 pub struct Editor<'d, 'a> {
     context: &'d Context,
     document: &'d mut Document,
     changed: bool,
     effects: Vec<Effect<'a>>,
+    /// The total length of the effects' keys and paths.
+    address_bytes: usize,
 }
 
 impl<'d, 'a> Editor<'d, 'a> {
@@ -152,6 +158,7 @@ impl<'d, 'a> Editor<'d, 'a> {
             document,
             changed: false,
             effects: Vec::new(),
+            address_bytes: 0,
         }
     }
 
@@ -185,6 +192,7 @@ impl<'d, 'a> Editor<'d, 'a> {
                 (effect, len)
             }
         };
+        self.address_bytes += self.context.budget.key_len + effect.args[0].len();
         self.effects.push(effect);
         len
     }
@@ -225,9 +233,12 @@ impl<'d, 'a> Editor<'d, 'a> {
             let (edit, result) = plan(at, value);
             results.push((at, result));
             let noted = edit.map_or(0, |edit| self.edit(place, &edit));
-            // Switch to a bulk edit if replicas would otherwise receive the same large value
-            // repeatedly.
-            if rest.len() > 1 && noted * rest.len() > self.document.text_len() {
+            // Switch to a bulk edit if replicas would otherwise receive the same large value, key or
+            // path repeatedly.
+            let repeats = |size: usize| {
+                noted * rest.len() > size || self.address_bytes > size.max(ADDRESS_BYTES)
+            };
+            if rest.len() > 1 && repeats(self.document.text_len()) {
                 results.extend(self.all(places, rest.to_vec(), plan));
                 break;
             }

@@ -113,7 +113,7 @@ fn path(document: &Document, place: &[u32]) -> (Vec<u8>, usize) {
         let (name, next) = items.item(item as usize).expect("a place leads to a value");
         let end = path.len();
         let is_read = if matches!(node.value(), Value::Object(_)) {
-            write_name(&mut path, name)
+            name.len() <= MAX_LEN && write_name(&mut path, name)
         } else {
             path.extend_from_slice(format!("[{item}]").as_bytes());
             true
@@ -127,14 +127,15 @@ fn path(document: &Document, place: &[u32]) -> (Vec<u8>, usize) {
     (path, place.len())
 }
 
-/// Returns the size of the enclosing value that the effect of an edit may have to set, or 0 if other
-/// servers can parse its path. `name` is that of a new member.
-pub fn whole_len(document: &Document, place: &[u32], name: &[u8]) -> usize {
-    let (_, steps) = path(document, place);
+/// Returns the length of an edit's path, plus the size of the enclosing value that its effect has to
+/// set if other servers cannot parse that path. `name` is that of a new member.
+pub fn overhead(document: &Document, place: &[u32], name: &[u8]) -> usize {
+    let (path, steps) = path(document, place);
+    let is_too_long = path.len() + 6 * name.len() + "['']".len() > MAX_LEN;
     let whole = document
         .at(&place[..steps])
-        .filter(|_| steps < place.len() || !is_portable_name(name));
-    whole.map_or(0, super::Node::text_len)
+        .filter(|_| steps < place.len() || is_too_long || !is_portable_name(name));
+    path.len() + whole.map_or(0, super::Node::text_len)
 }
 
 /// Escapes a name as a JSON Pointer token.

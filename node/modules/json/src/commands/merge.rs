@@ -13,9 +13,8 @@ pub fn merge<'a>(
     places: &[Vec<u32>],
     patch: Node<'_>,
 ) -> Result<(), Fault> {
-    /// The size of an edit and its location, which the budget multiplies for their copies.
-    const EDIT_BYTES: usize = 48;
-    context.budget.allocate(EDIT_BYTES * edits_max(patch))?;
+    let depth = places.first().map_or(0, Vec::len);
+    context.budget.allocate(edits_size(patch, depth))?;
     if let [place] = places {
         let value = editor.document().at(place).expect("places lead to values");
         let edits = edits(value, patch, place, context.dialect);
@@ -49,11 +48,16 @@ pub fn merge<'a>(
     Ok(())
 }
 
-/// Returns the number of edits that a patch can make to one value.
-fn edits_max(patch: Node<'_>) -> usize {
+/// Returns the size of the edits that a patch can make to one value at `depth`, with their
+/// locations. The budget's factor for copies also covers the four bytes of each level.
+fn edits_size(patch: Node<'_>, depth: usize) -> usize {
+    const EDIT_BYTES: usize = 48;
     match patch.value() {
-        Value::Object(members) => members.iter().map(|(_, it)| edits_max(it).max(1)).sum(),
-        _ => 1,
+        Value::Object(members) if !members.is_empty() => members
+            .iter()
+            .map(|(_, it)| edits_size(it, depth + 1))
+            .sum(),
+        _ => EDIT_BYTES + depth,
     }
 }
 

@@ -20,7 +20,7 @@ use targets::Targets;
 use crate::parse::{MAX_DEPTH, ParseError, ParseErrorKind, Rules, Source, parse};
 use crate::path::{Budget, Dialect, Fault, Path, Purpose, Selection, select_within};
 use crate::text::{Format, begin_line};
-use crate::tree::{Document, Node, Value};
+use crate::tree::{Document, Node, PIECE, Value};
 
 /// The settings and client properties that affect a command, in addition to its arguments.
 #[derive(Clone, Debug)]
@@ -73,8 +73,8 @@ impl Context {
         (selection, result)
     }
 
-    /// Charges the enclosing values that edits rebuild or log whole. Each edit has a location, and
-    /// the name of the member that it adds, if any.
+    /// Charges the keys and paths that edits log, and the enclosing values that they rebuild or log
+    /// whole. Each edit has a location, and the name of the member that it adds, if any.
     fn charge_rewrites<'p>(
         &self,
         document: &Document,
@@ -82,10 +82,14 @@ impl Context {
     ) -> Result<(), Fault> {
         const UNCHECKED_STRING_BYTES: usize = 2 << 20;
         let count = edits.clone().count();
+        let keys = count.saturating_sub(1) * self.budget.key_len;
         if edit::is_bulk(document, count) {
-            return self.budget.allocate(document.text_len());
+            return self
+                .budget
+                .allocate(document.text_len() + keys.min(edit::ADDRESS_BYTES));
         }
-        if count == 0 || self.budget.fits(document.text_len_about()) {
+        let most = document.text_len_about() + usize::from(count > 1) * edit::ADDRESS_BYTES;
+        if count == 0 || self.budget.fits(most.saturating_mul(self.budget.updates)) {
             return Ok(());
         }
         // An edit can copy or move a neighbouring string, up to four times.
@@ -95,10 +99,18 @@ impl Context {
         if !self.has_copies {
             return Ok(());
         }
-        let bytes: usize = edits
-            .map(|(place, name)| effect::whole_len(document, place, name))
-            .sum();
-        self.budget.allocate(bytes.min(document.text_len()))
+        let mut lengths = edits.map(|(place, name)| effect::overhead(document, place, name));
+        let bytes = lengths.try_fold(keys, |sum, len| (sum + len < most).then_some(sum + len));
+        self.budget.allocate(bytes.unwrap_or(most))
+    }
+
+    /// Wraps a value that is logged as its own text, and charges what that adds to its `input`.
+    fn normalized<'a>(&self, value: Document, input: &[u8]) -> Result<Given<'a>, Fault> {
+        if self.has_copies && input.len() > PIECE {
+            self.budget
+                .allocate(value.text_len().saturating_sub(input.len()))?;
+        }
+        Ok(value.into())
     }
 
     /// Charges copies of the parts that `part` selects from the values at `places`.
@@ -141,7 +153,7 @@ impl Context {
         let (value, depth) = self.parse_document(text)?;
         Ok(match self.dialect {
             Dialect::Valkey => (Given::with_text(value, text), depth),
-            Dialect::Redis => (value.into(), depth),
+            Dialect::Redis => (self.normalized(value, text)?, depth),
         })
     }
 
@@ -270,7 +282,7 @@ impl ReplyBudget {
         ReplyBudget(Cell::new(max), fault)
     }
 
-    /// An unlimited budget, for replies that contain each value of a document at most once.
+    /// An unlimited budget, for a reply that has already been checked.
     fn endless() -> ReplyBudget {
         ReplyBudget(Cell::new(usize::MAX), Fault::AnswerTooLong)
     }

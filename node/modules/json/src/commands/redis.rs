@@ -694,7 +694,7 @@ fn parse_as<'a>(
     }
     let document = first_value(value, context.depth()).ok_or(Fault::from("ERR invalid BSON"))?;
     let depth = document.root().depth() + 1;
-    Ok((document.into(), depth))
+    Ok((context.normalized(document, value)?, depth))
 }
 
 /// Finds what a path would set: existing values, unless `new` (`NX`) is set, or else new members,
@@ -971,15 +971,18 @@ fn pop<'a>(
             .expect("there is room for all"),
     };
     let found = arrays(context, document, name, false)?;
-    if let Some(document) = document {
-        context.charge_copies(document, &found.places, |it| {
-            Some(super::popped(it, index)?.1)
-        })?;
+    if let Some(document) = document.as_ref() {
+        // An array that is selected repeatedly can lose any of its elements.
+        let count = found.places.len();
+        let repeats = count > 1 && found.places.iter().collect::<HashSet<_>>().len() < count;
+        let removed =
+            |array| super::popped(array, index).map(|it| if repeats { array } else { it.1 });
+        context.charge_copies(document, &found.places, removed)?;
         if how != Expand::No {
             // An expanded reply is much larger than its value, and cannot fail after the change.
             let budget = ReplyBudget::new(context);
             let arrays = found.places.iter().filter_map(|it| document.at(it));
-            for (_, element) in arrays.filter_map(|it| super::popped(it, index)) {
+            for element in arrays.filter_map(removed) {
                 expand(element, how, &Format::default(), &budget)?;
             }
         }

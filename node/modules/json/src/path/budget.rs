@@ -76,6 +76,10 @@ pub struct Budget {
     steps_left: Cell<usize>,
     /// The memory that the command may still allocate, in bytes.
     room: Cell<usize>,
+    /// The number of updates that the command makes, whose effects all stay until it ends.
+    pub(crate) updates: usize,
+    /// The length of the longest key, which each effect repeats.
+    pub(crate) key_len: usize,
 }
 
 impl Default for Budget {
@@ -85,9 +89,11 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// The budget of a command that may allocate `room` bytes.
-    pub fn within(room: usize) -> Budget {
+    /// The budget of a command that may allocate `room` bytes to update each of `keys` once.
+    pub fn within<'k>(room: usize, keys: impl ExactSizeIterator<Item = &'k [u8]>) -> Budget {
         Budget {
+            updates: keys.len(),
+            key_len: keys.map(<[u8]>::len).max().unwrap_or(0),
             room: Cell::new(room),
             ..Budget::default()
         }
@@ -132,6 +138,8 @@ impl Budget {
             }),
             steps_left: Cell::new(COMMAND_STEPS_MAX),
             room: Cell::new(usize::MAX),
+            updates: 1,
+            key_len: 0,
         }
     }
 

@@ -17,6 +17,8 @@ pub(super) struct Shared<'a> {
     pub limit: Cost,
     /// The memory that the search may allocate, in bytes.
     pub room: usize,
+    /// The number of candidates that enclosing steps and tests keep.
+    pub held: usize,
     /// The current recursion depth.
     pub calls: usize,
     /// The current total depth of all nested `..` descents.
@@ -97,10 +99,13 @@ impl<'a> Search<'a, '_> {
         test: &Test,
         passes: &dyn Fn(&mut Self, usize, &Test) -> Result<bool, Fault>,
     ) -> Result<Vec<usize>, Fault> {
+        self.check_room(len)?;
+        let held = self.shared.held;
         match test {
             Test::Any(tests) => {
                 let (mut all, mut seen) = (Vec::new(), HashSet::new());
                 for test in tests {
+                    self.shared.held = held + all.len();
                     let passing = self.choose(len, test, passes)?.into_iter();
                     all.extend(passing.filter(|number| seen.insert(*number)));
                 }
@@ -109,6 +114,7 @@ impl<'a> Search<'a, '_> {
             Test::All(tests) => {
                 let mut all = self.choose(len, &tests[0], passes)?;
                 for test in &tests[1..] {
+                    self.shared.held = held + all.capacity();
                     let passing: HashSet<_> = self.choose(len, test, passes)?.into_iter().collect();
                     all.retain(|number| passing.contains(number));
                 }
@@ -337,6 +343,13 @@ impl<'a> Search<'a, '_> {
             return Ok(order.is_some() && operator == Operator::Equal);
         }
         let Some(order) = order else {
+            if redis {
+                self.check_room(compared_members(if left.memory() == smaller {
+                    left
+                } else {
+                    right
+                }))?;
+            }
             let equal = redis && left.is_container() && left == right;
             return Ok(match operator {
                 Operator::Equal => equal,
@@ -378,6 +391,15 @@ impl<'a> Search<'a, '_> {
         self.shared.pattern = Some((known, regex, size));
         Ok(matches)
     }
+}
+
+/// Returns how many members a comparison with `node` may index at the same time.
+fn compared_members(node: Node<'_>) -> usize {
+    let (Node::Large(large), Some(all)) = (node, items(node)) else {
+        return 0;
+    };
+    let below = all.iter().map(|(_, item)| compared_members(item)).max();
+    usize::from(large.object) * all.len() + below.unwrap_or(0)
 }
 
 fn only(found: Vec<Found<'_>>) -> Option<Node<'_>> {

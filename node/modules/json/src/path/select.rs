@@ -190,6 +190,8 @@ impl<'a, 's> Search<'a, 's> {
         const CANDIDATE_BYTES: usize = 128;
         /// The process's reserve covers this many, so that a full node still filters.
         const UNCHECKED_MAX: usize = 1 << 15;
+        // A candidate that is only kept takes less than one that is being tested.
+        let count = count + self.shared.held / 4;
         match count <= UNCHECKED_MAX || count <= self.shared.room / CANDIDATE_BYTES {
             true => Ok(()),
             false => Err(Fault::NoMemory),
@@ -271,7 +273,9 @@ impl<'a, 's> Search<'a, 's> {
             return Err(Fault::PathTooDeep);
         }
         self.shared.calls += 1;
+        let held = self.shared.held;
         let result = self.step(node, step, rest);
+        self.shared.held = held;
         self.shared.calls -= 1;
         result
     }
@@ -316,6 +320,7 @@ impl<'a, 's> Search<'a, 's> {
                 let Some(passing) = self.filter(node, test)? else {
                     return self.follow(node, rest);
                 };
+                self.shared.held += passing.capacity();
                 for (number, item) in passing {
                     self.branch(number, item, rest)?;
                 }
@@ -410,6 +415,7 @@ impl<'a, 's> Search<'a, 's> {
                 let skipped = if start < len { 0 } else { stride - 1 };
                 self.check_room((last - first).max(0) as usize)?;
                 let chosen: Vec<_> = chosen.collect();
+                self.shared.held += chosen.capacity();
                 for (number, (_, element)) in chosen.into_iter().rev().skip(skipped).step_by(stride)
                 {
                     self.branch(number, element, rest)?;

@@ -487,3 +487,27 @@ fn leading_zeros_are_rejected() {
         }
     }
 }
+
+#[test]
+fn text_above_the_limit_is_not_written() {
+    let long = [b'x'; 100_000];
+    for (name, value) in [(&long[..], &b"v"[..]), (&b"n"[..], &long[..])] {
+        let mut builder = holdfast_json::Builder::new();
+        builder.begin(true);
+        builder.name(name);
+        builder.string(value);
+        builder.end();
+        let document = builder.build();
+        for space in [&b""[..], b" "] {
+            let (format, mut out) = (
+                holdfast_json::Format {
+                    space,
+                    ..Default::default()
+                },
+                Vec::new(),
+            );
+            assert!(!document.root().write_formatted(&mut out, &format, 0, 1000));
+            assert!(out.capacity() < 1000);
+        }
+    }
+}
