@@ -1,7 +1,9 @@
 //! Commands that operate on a single series, and commands for compaction rules.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
+use holdfast_engine::call::LOGGED_COPIES;
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode};
 use holdfast_resp::{Proto, format_i64};
 
@@ -96,9 +98,11 @@ fn create_with_compactions(
     key: &[u8],
     settings: Settings,
 ) -> Result<(), CmdError> {
+    let policy = compactions(&engine.config().series.compactions).unwrap_or_default();
+    // Each destination repeats the labels, and the key in its name, its source and its rule.
+    call.check_room(LOGGED_COPIES * policy.len() * (4 * key.len() + settings.label_bytes()))?;
     let labels = settings.labels.clone();
     make(engine, call, key, settings)?;
-    let policy = compactions(&engine.config().series.compactions).unwrap_or_default();
     for compaction in policy {
         let to = name_of(key, &compaction);
         if !rules::can_link(engine, key, &to) || engine.exists(call, &to) {
@@ -203,6 +207,7 @@ pub fn alter(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (key, words) = (call.arg(1), &call.argv[2..]);
     let mut settings = defaults(engine);
     if let Some(series) = look(engine, call, key)? {
+        call.check_room(3 * series.settings.label_bytes())?;
         settings = series.settings.clone();
     }
     let new = args::settings(words, "ts.alter", settings, call.mode)?;
@@ -256,13 +261,15 @@ enum Effect {
 }
 
 /// Inserts a sample, applying the retention, `IGNORE` and duplicate policies. Returns `None` if the
-/// key does not exist.
+/// key does not exist. `reported` is for [`rules::check_room`], and is `None` if the command has just
+/// created the series and so must not fail.
 fn put(
     engine: &mut Engine,
     call: &mut Call<'_>,
     key: &[u8],
     sample: Sample,
     on_duplicate: Option<Duplicates>,
+    reported: Option<&mut usize>,
 ) -> Result<Option<Put>, CmdError> {
     // A sample that another node has accepted must be accepted here too, regardless of settings.
     let is_applied = call.mode == Mode::Apply;
@@ -305,6 +312,9 @@ fn put(
     if old.is_some_and(|old| old.to_bits() == value.to_bits()) {
         return Ok(Some((sample.time, Effect::Nothing, Vec::new())));
     }
+    if let Some(reported) = reported {
+        rules::check_room(call, series, 1, reported)?;
+    }
     let sample = Sample { value, ..sample };
     series.put(sample);
     let mut changes = Vec::new();
@@ -331,7 +341,7 @@ fn put(
 /// The timestamp to reply with, the outcome to replicate, and the changes that compaction rules
 /// require.
 type Put = (u64, Effect, Vec<Changed>);
-type Changed = (Box<[u8]>, crate::rule::Change);
+type Changed = (Arc<[u8]>, crate::rule::Change);
 
 /// Rewrites a `WRONGTYPE` error to the message that RedisTimeSeries uses when adding a sample.
 fn not_a_series(error: CmdError) -> CmdError {
@@ -375,16 +385,16 @@ pub fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let words = &call.argv[4..];
     let on_duplicate = args::duplicates(words, "ON_DUPLICATE")?;
     let mut is_plain = words.is_empty();
-    let put_it = |engine: &mut Engine, call: &mut Call<'_>| {
-        let put = put(engine, call, key, sample, on_duplicate);
+    let put_it = |engine: &mut Engine, call: &mut Call<'_>, reported: Option<&mut usize>| {
+        let put = put(engine, call, key, sample, on_duplicate, reported);
         put.map_err(not_a_series)
     };
-    let mut done = put_it(engine, call)?;
+    let mut done = put_it(engine, call, Some(&mut 0))?;
     if done.is_none() {
         let settings = args::settings(words, "ts.add", defaults(engine), call.mode)?;
         create_with_compactions(engine, call, key, settings)?;
         is_plain = false;
-        done = put_it(engine, call)?;
+        done = put_it(engine, call, None)?;
     }
     let (time, effect, changes) = done.ok_or(NO_KEY)?;
     // In the common case, the command is propagated unchanged.
@@ -410,12 +420,13 @@ fn add_one(
     engine: &mut Engine,
     call: &mut Call<'_>,
     (key, time, value): Words<'_>,
+    reported: &mut usize,
 ) -> Result<(u64, Sample, Effect, Vec<Changed>), CmdError> {
     let sample = Sample {
         value: args::value(value, call.mode == Mode::Apply)?,
         time: time_of(call, time)?,
     };
-    let put = put(engine, call, key, sample, None).map_err(not_a_series)?;
+    let put = put(engine, call, key, sample, None, Some(reported)).map_err(not_a_series)?;
     let (time, effect, changes) = put.ok_or(NO_SERIES)?;
     Ok((time, sample, effect, changes))
 }
@@ -428,10 +439,11 @@ pub fn madd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let now = text::time(call.now_ms);
     // While all samples are plain appends, the command is propagated unchanged.
     let mut is_plain = true;
+    let mut reported = 0;
     call.reply_array(argv.len() / 3);
     for (at, sample) in argv[1..].chunks_exact(3).enumerate() {
         let key = sample[0];
-        let result = add_one(engine, call, (key, sample[1], sample[2]));
+        let result = add_one(engine, call, (key, sample[1], sample[2]), &mut reported);
         let is_new = matches!(&result, Ok((_, _, Effect::Added, changes)) if changes.is_empty());
         if is_plain && !is_new {
             for before in argv[1..].chunks_exact(3).take(at) {
@@ -511,7 +523,14 @@ fn add_to_last(
         create_with_compactions(engine, call, key, settings)?;
     }
     let sample = Sample { time, value };
-    let put = put(engine, call, key, sample, Some(Duplicates::Last))?;
+    let put = put(
+        engine,
+        call,
+        key,
+        sample,
+        Some(Duplicates::Last),
+        found.and(Some(&mut 0)),
+    )?;
     let (time, effect, changes) = put.ok_or(NO_KEY)?;
     tell(call, key, sample, &effect);
     rules::carry_out(engine, call, key, &changes);
@@ -540,6 +559,8 @@ pub fn del(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
              retention period is not possible",
         ));
     }
+    // A rule can recompute both ends of the range, remove the rest, and reopen its last bucket.
+    rules::check_room(call, series, 4, &mut 0)?;
     let last = series.last().unwrap_or_default();
     let series = engine.write::<Series>(call, key)?.ok_or(NO_KEY)?;
     let count = series.remove(from, to);

@@ -67,7 +67,8 @@ fn reply_pair(call: &mut Call<'_>) {
     }
 }
 
-fn reply_labels(call: &mut Call<'_>, labels: &[LabelRef<'_>], shown: &Shown<'_>) {
+fn reply_labels<T: AsRef<[u8]>>(call: &mut Call<'_>, labels: &[(T, T)], shown: &Shown<'_>) {
+    let labels = labels.iter().map(|it| (it.0.as_ref(), it.1.as_ref()));
     match shown {
         Shown::None => reply_pairs(call, 0),
         Shown::All => {
@@ -82,10 +83,10 @@ fn reply_labels(call: &mut Call<'_>, labels: &[LabelRef<'_>], shown: &Shown<'_>)
             reply_pairs(call, names.len());
             for name in names {
                 let found = labels
-                    .iter()
+                    .clone()
                     .find(|(known, _)| known.eq_ignore_ascii_case(name));
                 reply_pair(call);
-                call.reply_bulk(found.map_or(name, |(known, _)| known));
+                call.reply_bulk(found.map_or(*name, |(known, _)| known));
                 match found {
                     Some((_, value)) => call.reply_bulk(value),
                     None => call.reply_null(),
@@ -93,11 +94,6 @@ fn reply_labels(call: &mut Call<'_>, labels: &[LabelRef<'_>], shown: &Shown<'_>)
             }
         }
     }
-}
-
-fn labels_of(series: &Series) -> Vec<LabelRef<'_>> {
-    let labels = series.settings.labels.iter();
-    labels.map(|(name, value)| (&**name, &**value)).collect()
 }
 
 /// Selects the matching series and records an access to each. This deletes those that have expired.
@@ -136,7 +132,7 @@ pub fn mget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         if call.proto == Proto::Resp3 {
             call.reply_array(2);
         }
-        reply_labels(call, &labels_of(series), &shown);
+        reply_labels(call, &series.settings.labels, &shown);
         reply_last(engine, call, series, with_latest);
     }
     DONE
@@ -234,7 +230,7 @@ fn reply_ranges(
         if call.proto == Proto::Resp3 {
             call.reply_array(3);
         }
-        reply_labels(call, &labels_of(series), &shown);
+        reply_labels(call, &series.settings.labels, &shown);
         if call.proto == Proto::Resp3 {
             let kind = query.aggregation.map(|it| it.kind.name().as_bytes());
             reply_list(call, b"aggregators", kind.as_slice());
@@ -360,7 +356,10 @@ pub fn reply_group(
     if !is_map {
         call.reply_array(3);
     }
-    call.reply_bulk(&[groups.label, b"=", value].concat());
+    call.reply.bulk_len(groups.label.len() + 1 + value.len());
+    for piece in [groups.label, b"=", value, b"\r\n"] {
+        call.reply.raw(piece);
+    }
     if is_map {
         call.reply_array(4);
     }
@@ -427,7 +426,7 @@ pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         None => call.reply_null(),
     }
     call.reply_simple("labels");
-    reply_labels(call, &labels_of(series), &Shown::All);
+    reply_labels(call, &series.settings.labels, &Shown::All);
     call.reply_simple("sourceKey");
     match rules::source(engine, call, series) {
         Some((source, _)) => call.reply_bulk(&source.name),

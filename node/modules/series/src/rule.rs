@@ -1,6 +1,8 @@
 //! Compaction: a rule aggregates each bucket of a source series into one sample of a destination
 //! series.
 
+use std::sync::Arc;
+
 use smallvec::SmallVec;
 
 use crate::aggregate::{Fold, Kind};
@@ -35,8 +37,8 @@ pub fn shown(begin: i64) -> u64 {
 
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// The destination key.
-    pub to: Box<[u8]>,
+    /// The destination key, which commands share instead of copying it.
+    pub to: Arc<[u8]>,
     pub buckets: Buckets,
     /// The start of the open bucket, or `None` if the rule has not accepted a sample for it.
     pub start: Option<u64>,

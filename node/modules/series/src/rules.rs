@@ -5,7 +5,10 @@
 //! or replaced by another series, the rule becomes stale. No notification is needed, because every
 //! use of a rule checks both sides.
 
-use holdfast_engine::{Call, DataType, Engine, EventClass, ValueRef, key_slot};
+use std::sync::Arc;
+
+use holdfast_engine::call::LOGGED_COPIES;
+use holdfast_engine::{Call, CmdError, DataType, Engine, EventClass, ValueRef, key_slot};
 
 use crate::chunk::Sample;
 use crate::rule::{Change, Changes, Rule};
@@ -53,7 +56,7 @@ pub fn source<'a>(
     let source = series.source.as_deref();
     let source = source.filter(|source| can_link(engine, &series.name, source));
     let source = peek(engine, call, source?)?;
-    let rule = source.rules.iter().find(|rule| rule.to == series.name)?;
+    let rule = source.rules.iter().find(|rule| *rule.to == *series.name)?;
     Some((source, rule))
 }
 
@@ -80,8 +83,29 @@ pub fn latest(engine: &Engine, call: &Call<'_>, series: &Series) -> Option<Sampl
     Some(Sample { time, value })
 }
 
+/// Fails unless there is memory to report and log `changes` changes to each destination of a series.
+/// `reported` sums their size over a command, because the buffers that hold them double.
+pub fn check_room(
+    call: &Call<'_>,
+    series: &Series,
+    changes: usize,
+    reported: &mut usize,
+) -> Result<(), CmdError> {
+    const EFFECT_BYTES: usize = 96;
+    let rules = series.rules.iter();
+    let bytes: usize = rules
+        .map(|rule| changes * (rule.to.len() + EFFECT_BYTES))
+        .sum();
+    if bytes > 0 {
+        // The name is also copied into two lists of touched keys, and into an event.
+        call.check_room(2 * (LOGGED_COPIES * bytes + *reported))?;
+        *reported += bytes;
+    }
+    Ok(())
+}
+
 /// Pairs each change with the key of its destination.
-pub fn named(series: &Series, changes: Changes) -> Vec<(Box<[u8]>, Change)> {
+pub fn named(series: &Series, changes: Changes) -> Vec<(Arc<[u8]>, Change)> {
     let rule = |at: usize| series.rules.get(at).map(|rule| rule.to.clone());
     let changes = changes.into_iter();
     changes
@@ -96,7 +120,7 @@ pub fn carry_out(
     engine: &mut Engine,
     call: &mut Call<'_>,
     key: &[u8],
-    changes: &[(Box<[u8]>, Change)],
+    changes: &[(Arc<[u8]>, Change)],
 ) {
     let mut applied = Vec::new();
     for (to, change) in changes {
@@ -181,14 +205,14 @@ pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
         // A rule that targeted the key's previous value is stale, and must not write to this
         // series.
         source.rules.retain(|rule| *rule.to != *key);
-        let rules = source.rules.iter_mut().filter(|rule| rule.to == old);
+        let rules = source.rules.iter_mut().filter(|rule| *rule.to == *old);
         rules.for_each(|rule| rule.to = key.into());
     }
     for to in to {
         let Ok(Some(filled)) = engine.write::<Series>(call, &to) else {
             continue;
         };
-        if filled.source.as_ref() == Some(&old) {
+        if filled.source.as_deref() == Some(&*old) {
             filled.source = Some(key.into());
         } else if filled.source.as_deref() == Some(key) {
             // This destination belonged to the key's previous value.

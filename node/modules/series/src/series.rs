@@ -33,13 +33,23 @@ pub struct Settings {
     pub labels: Vec<Label>,
 }
 
+impl Settings {
+    /// Returns about the memory that a copy of the labels takes.
+    pub fn label_bytes(&self) -> usize {
+        let labels = self.labels.iter();
+        labels
+            .map(|(name, value)| name.len() + value.len() + size_of::<Label>())
+            .sum()
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Series {
     /// The series' own key name. It is stored in RDB files, and other series' rules refer to it.
     pub name: Box<[u8]>,
     pub settings: Settings,
     /// The source series that compacts into this one.
-    pub source: Option<Box<[u8]>>,
+    pub source: Option<Arc<[u8]>>,
     pub rules: Vec<Rule>,
     /// At least one chunk. A chunk may be empty only if it is the only one. Clones share chunks
     /// copy-on-write.
@@ -318,14 +328,12 @@ impl Content for Series {
     }
 
     fn memory(&self) -> usize {
-        let labels = self.settings.labels.iter();
-        let labels = labels.map(|(name, value)| name.len() + value.len() + size_of::<Label>());
         let rules = self.rules.iter();
         let rules = rules.map(|rule| size_of::<Rule>() + rule.to.len());
         let chunks = self.chunks.iter();
         size_of::<Self>()
             + self.name.len()
-            + labels.sum::<usize>()
+            + self.settings.label_bytes()
             + rules.sum::<usize>()
             + chunks.map(|chunk| chunk.memory() + 24).sum::<usize>()
     }

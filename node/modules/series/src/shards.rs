@@ -155,8 +155,10 @@ fn merge_ranges(command: &Command, call: &mut Call<'_>, parts: &[&[u8]]) -> CmdR
     let mut room = call.room();
     for mut rest in parts.iter().copied() {
         while !rest.is_empty() {
-            room = room.checked_sub(SERIES_BYTES).ok_or(CmdError::NO_MEMORY)?;
             let (key, label) = (take_bulk(&mut rest)?, take_bulk(&mut rest)?);
+            room = room
+                .checked_sub(SERIES_BYTES + key.len())
+                .ok_or(CmdError::NO_MEMORY)?;
             all.entry(label)
                 .or_default()
                 .insert(key, take_bulk(&mut rest)?);

@@ -15,7 +15,7 @@ use crate::similar::Options;
 use crate::watch::Watch;
 
 /// Default for `FILTER-EF`: the number of nodes that a filtered search visits per requested result.
-const VISITS_PER_RESULT: usize = 100;
+pub const VISITS_PER_RESULT: usize = 100;
 
 /// Visiting one node costs about as much as scanning this many.
 const SCANNED_PER_VISIT: usize = 16;
@@ -49,6 +49,14 @@ struct Progress {
 fn acceptor<'a>(options: &'a Options, set: &'a VectorSet) -> impl FnMut(u32) -> bool {
     let mut matcher = options.filter.as_ref().map(Filter::matcher);
     move |place| (matcher.as_mut()).is_none_or(|it| it.accepts(&set.at(place).attributes))
+}
+
+/// Keeps the buffers of a search for the next one, unless they are large: they would count as data.
+fn recycle(scratch: Scratch) {
+    const NODES_MAX: usize = 1 << 15;
+    if scratch.capacity() <= NODES_MAX {
+        SCRATCH.set(scratch);
+    }
 }
 
 impl SetSearch {
@@ -96,7 +104,6 @@ impl SetSearch {
     fn finish(&mut self, engine: &Engine) -> Option<Found> {
         let set = self.set(engine)?;
         let mut it = self.progress.take()?;
-        let has_paused = it.watch.is_some();
         let changed = it.watch.map(|it| it.take_changed()).unwrap_or_default();
         let found = it.search.finish(
             (set.graph(), &mut it.scratch),
@@ -104,10 +111,7 @@ impl SetSearch {
             acceptor(&self.options, set),
             (self.options.count.min(set.len()), &changed),
         );
-        // The buffers of a long search are large, and would count as data.
-        if !has_paused {
-            SCRATCH.set(it.scratch);
-        }
+        recycle(it.scratch);
         found
     }
 }
@@ -158,7 +162,7 @@ impl Resumable for SetSearch {
     fn reset(&mut self) {
         self.was_reset = true;
         if let Some(progress) = self.progress.take() {
-            SCRATCH.set(progress.scratch);
+            recycle(progress.scratch);
         }
     }
 }

@@ -73,6 +73,8 @@ pub struct VectorSet {
     with_attributes: usize,
     /// The total size of all names and attributes.
     text_bytes: usize,
+    /// The length of the longest attributes that an element has had.
+    attributes_len_max: usize,
 }
 
 impl VectorSet {
@@ -93,6 +95,7 @@ impl VectorSet {
             places: BTreeMap::new(),
             with_attributes: 0,
             text_bytes: 0,
+            attributes_len_max: 0,
         }
     }
 
@@ -114,6 +117,11 @@ impl VectorSet {
     /// Returns the number of elements that have attributes.
     pub fn with_attributes(&self) -> usize {
         self.with_attributes
+    }
+
+    /// Returns an upper bound on the length of an element's attributes.
+    pub fn attributes_len_max(&self) -> usize {
+        self.attributes_len_max.min(self.text_bytes)
     }
 
     pub fn graph(&self) -> &Graph {
@@ -196,6 +204,7 @@ impl VectorSet {
             Some(old) => *old = index,
             None => self.indexes.push(index),
         }
+        self.attributes_len_max = self.attributes_len_max.max(attributes.len());
         self.text_bytes += name.len() + attributes.len();
         self.with_attributes += usize::from(!attributes.is_empty());
         self.places.insert(name.clone(), place);
@@ -271,6 +280,7 @@ impl VectorSet {
         };
         self.watches.on_change(self.elements[index].place);
         let old = std::mem::replace(&mut self.elements[index].attributes, new.into());
+        self.attributes_len_max = self.attributes_len_max.max(new.len());
         self.text_bytes = self.text_bytes - old.len() + new.len();
         self.with_attributes -= usize::from(!old.is_empty());
         self.with_attributes += usize::from(!new.is_empty());

@@ -7,7 +7,7 @@ use crate::args::{self, INVALID_VECTOR, reply_attributes};
 use crate::code::Code;
 use crate::filter::Filter;
 use crate::projection::Projection;
-use crate::search::SetSearch;
+use crate::search::{SetSearch, VISITS_PER_RESULT};
 use crate::set::VectorSet;
 
 /// The options of `VSIM`.
@@ -87,8 +87,20 @@ fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), Cm
     Ok((set.coding.encode(&vector).ok_or(INVALID_VECTOR)?, next))
 }
 
-/// The working memory of a search for each result.
-const RESULT_BYTES: usize = 64;
+/// Estimates the working memory of a search.
+fn search_bytes(options: &Options, set: &VectorSet) -> usize {
+    const RESULT_BYTES: usize = 64;
+    const VISIT_BYTES: usize = 24;
+    let results = options.count.max(options.width).min(set.len()) * RESULT_BYTES;
+    if options.filter.is_none() {
+        return results;
+    }
+    // Rejected nodes remain candidates, and strings with escapes are copied twice.
+    let visits = options
+        .filter_effort
+        .unwrap_or(options.count.saturating_mul(VISITS_PER_RESULT));
+    results + visits.min(set.len()) * VISIT_BYTES + 2 * set.attributes_len_max()
+}
 
 pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let earlier = engine.take_resumed::<SetSearch>();
@@ -103,7 +115,7 @@ pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let (code, next) = target(call, set)?;
     let options = Options::parse(call, next)?;
-    call.check_room(options.count.max(options.width).min(set.len()) * RESULT_BYTES)?;
+    call.check_room(search_bytes(&options, set))?;
     let search = SetSearch::new(call, set.coding, code, options);
     let Some((found, options)) = search.run(engine, earlier) else {
         return DONE;

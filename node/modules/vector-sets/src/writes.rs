@@ -147,6 +147,7 @@ pub fn vadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let is_new = match engine.write::<VectorSet>(call, key)? {
         Some(set) => {
             let code = addition.code_for(set)?;
+            call.check_room(set.graph().growth())?;
             addition.add_to(set, &code)
         }
         None => {

@@ -51,6 +51,14 @@ pub struct Scratch {
 }
 
 impl Scratch {
+    /// Returns the total number of nodes that the lists can hold without growing.
+    pub fn capacity(&self) -> usize {
+        self.visited.capacity()
+            + self.open.capacity()
+            + self.found.capacity()
+            + self.sorted.capacity()
+    }
+
     /// Takes up to `count` results of the last search, nearest first.
     pub(crate) fn found(&mut self, count: usize) -> &[Near] {
         self.sorted.clear();

@@ -29,6 +29,10 @@ impl Visited {
         }
     }
 
+    pub(crate) fn capacity(&self) -> usize {
+        self.seen.capacity()
+    }
+
     pub(crate) fn seen(&self) -> &[u32] {
         &self.seen
     }

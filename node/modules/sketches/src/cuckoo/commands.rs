@@ -323,6 +323,9 @@ fn remove(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
     let filter = engine.write::<Cuckoo>(call, key).ok().flatten();
     let filter = filter.ok_or(CmdError::Static("Not found"))?;
+    if filter.removal_compacts() {
+        call.check_room(filter.compaction_bytes())?;
+    }
     let found = filter.remove(Place::of(call.arg(2)));
     if found {
         call.notify(EventClass::MODULE, "cf.del", key);
@@ -336,6 +339,7 @@ fn compact(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
     let filter = engine.write::<Cuckoo>(call, key).ok().flatten();
     let filter = filter.ok_or(CmdError::Static("Cuckoo filter was not found"))?;
+    call.check_room(filter.compaction_bytes())?;
     filter.compact(true);
     call.notify(EventClass::MODULE, "cf.compact", key);
     call.modified(key, 1);

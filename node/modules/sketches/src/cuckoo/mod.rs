@@ -200,13 +200,28 @@ impl Cuckoo {
             found.is_some()
         });
         if found {
+            let compacts = self.removal_compacts();
             self.items = self.items.saturating_sub(1);
             self.deleted = self.deleted.wrapping_add(1);
-            if self.layers.len() > 1 && self.deleted as f64 > self.items as f64 * 0.1 {
+            if compacts {
                 self.compact(false);
             }
         }
         found
+    }
+
+    /// Returns whether the next removal compacts the filter.
+    fn removal_compacts(&self) -> bool {
+        let (deleted, items) = (self.deleted.wrapping_add(1), self.items.saturating_sub(1));
+        self.layers.len() > 1 && deleted as f64 > items as f64 * 0.1
+    }
+
+    /// Returns the size of the unallocated chunks into which a compaction can move items.
+    fn compaction_bytes(&self) -> usize {
+        let earlier = self.layers.iter().rev().skip(1);
+        earlier
+            .map(|it| it.bytes.len().saturating_sub(it.bytes.memory()))
+            .sum()
     }
 
     /// Moves items into earlier layers, and drops the last layer if it becomes empty. Stops at the

@@ -65,6 +65,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let numbers = call.argv[2..].iter().map(number);
     let numbers: Vec<f64> = numbers.collect::<Result<_, _>>()?;
+    call.check_room(3 * size_of_val(&digest.nodes[..]))?;
     digest.add(&numbers).map_err(|_| OVERFLOW)?;
     call.notify(EventClass::MODULE, "tdigest.add", key);
     call.modified(key, numbers.len() as u64);
