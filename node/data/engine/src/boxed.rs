@@ -41,6 +41,11 @@ pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static 
         false
     }
 
+    /// Returns into how many other values [`placed`](Self::placed) may copy the key's name.
+    fn name_copies(&self) -> usize {
+        0
+    }
+
     /// Serializes one part of the value. `from` is 0 or the position returned by the previous call.
     /// Returns `None` after the last part.
     ///
@@ -178,6 +183,10 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn links_keys(&self) -> bool {
         T::LINKS_KEYS
+    }
+
+    fn copies_of_name(&self) -> usize {
+        self.name_copies()
     }
 
     fn refers_to_keys(&self) -> bool {

@@ -28,6 +28,11 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
         false
     }
 
+    /// See [`BoxedType::name_copies`](crate::boxed::BoxedType::name_copies).
+    fn copies_of_name(&self) -> usize {
+        0
+    }
+
     /// See [`BoxedType::has_links`](crate::boxed::BoxedType::has_links).
     fn refers_to_keys(&self) -> bool {
         false

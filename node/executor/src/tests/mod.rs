@@ -29,6 +29,7 @@ mod memory_room;
 mod migrate;
 mod migration;
 mod migration_stream;
+mod module_memory;
 mod modules;
 mod outages;
 mod output;

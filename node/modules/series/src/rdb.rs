@@ -26,6 +26,10 @@ impl BoxedType for Series {
         self.source.is_some() || !self.rules.is_empty()
     }
 
+    fn name_copies(&self) -> usize {
+        self.rules.len() + usize::from(self.source.is_some())
+    }
+
     /// Part 0 holds the metadata, and each subsequent part holds one chunk.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         match from.checked_sub(1) {

@@ -60,8 +60,9 @@ fn type_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn rename_key(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> CmdResult {
     let (from, to) = (call.arg(1), call.arg(2));
     let place = engine.place(call, from);
-    if engine.live(call, place, from).is_none() {
-        return Err(CmdError::NO_SUCH_KEY);
+    let entry = engine.live(call, place, from);
+    if let ValueRef::Boxed(value) = entry.ok_or(CmdError::NO_SUCH_KEY)?.value() {
+        call.check_room(2 * value.copies_of_name() * to.len())?;
     }
     let free = from != to && !(engine.exists(call, to) && absent_only);
     if free {
@@ -423,6 +424,9 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         call.reply_ok();
         return DONE;
+    }
+    if let Value::Boxed(value) = &value {
+        call.check_room(2 * value.copies_of_name() * key.len())?;
     }
     let (old, new) = (engine.overwritten_type(call, key), value.ty());
     if replace {
