@@ -6,8 +6,10 @@
 //! To add a kind, add a [`Kind`] variant and its row, plus an RDB record (see
 //! `RdbWriter::definition`).
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
+mod texts;
+
+use std::sync::Arc;
+use texts::Texts;
 
 /// The kind of a definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,7 +126,7 @@ impl<'a> Scoped<'a> {
     }
 }
 
-/// The definitions of a keyspace.
+/// The definitions of a keyspace. Clones share their names and texts.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     all: [Definitions; Kind::ALL.len()],
@@ -133,7 +135,7 @@ pub struct Catalog {
 /// The definitions of one kind.
 #[derive(Clone, Debug, Default)]
 pub struct Definitions {
-    texts: BTreeMap<Box<[u8]>, Box<[u8]>>,
+    texts: Texts,
     changes: u64,
     /// The names inserted by the most recent changes, one per change.
     last_put: Vec<Box<[u8]>>,
@@ -148,7 +150,7 @@ impl Catalog {
         &self.all[kind as usize]
     }
 
-    fn change(&mut self, kind: Kind) -> &mut BTreeMap<Box<[u8]>, Box<[u8]>> {
+    fn change(&mut self, kind: Kind) -> &mut Texts {
         let definitions = &mut self.all[kind as usize];
         definitions.changes += 1;
         definitions.last_put.clear();
@@ -177,17 +179,17 @@ impl Catalog {
 
     /// Removes a definition and returns whether it existed.
     pub fn remove(&mut self, kind: Kind, name: &[u8]) -> bool {
-        self.change(kind).remove(name).is_some()
+        self.change(kind).remove(name)
     }
 
     pub fn clear(&mut self, kind: Kind) {
-        self.change(kind).clear();
+        *self.change(kind) = Texts::default();
     }
 
     /// Replaces all definitions with those of `other`. Counts as a change only where they differ.
     pub(crate) fn replace_with(&mut self, other: &Catalog) {
         for kind in Kind::ALL {
-            if self.of(kind).texts != other.of(kind).texts {
+            if self.of(kind).iter().ne(other.of(kind).iter()) {
                 self.change(kind).clone_from(&other.of(kind).texts);
             }
         }
@@ -197,21 +199,26 @@ impl Catalog {
         Kind::ALL.into_iter().for_each(|kind| self.clear(kind));
     }
 
-    /// Removes the definitions of database `db` and returns their texts.
-    fn take_database(&mut self, kind: Kind, db: u16) -> Vec<Box<[u8]>> {
-        let found = self.of(kind).with_prefix(db.to_be_bytes());
-        let names: Vec<Box<[u8]>> = found.map(|(name, _)| name.into()).collect();
-        let names = names.iter();
-        names
-            .filter_map(|name| self.change(kind).remove(name))
-            .collect()
+    /// Removes the definitions of `databases`, and passes each to `then`, which may add others.
+    fn drain(&mut self, kind: Kind, databases: &[u16], then: impl Fn(&mut Texts, Scoped<'_>)) {
+        let is_used = |db: &u16| self.of(kind).with_prefix(db.to_be_bytes()).next().is_some();
+        if !databases.iter().any(is_used) {
+            return;
+        }
+        let texts = self.change(kind);
+        for entry in std::mem::take(texts).into_entries() {
+            match Scoped::parse(&entry.text).filter(|it| databases.contains(&it.db)) {
+                Some(removed) => then(texts, removed),
+                None => texts.insert(entry.name.clone(), entry.text.clone()),
+            }
+        }
     }
 
     /// Removes the definitions of database `db`, or of all databases if `db` is `None`.
     pub(crate) fn clear_database(&mut self, db: Option<u16>) {
         for kind in Kind::scoped() {
             match db {
-                Some(db) => drop(self.take_database(kind, db)),
+                Some(db) => self.drain(kind, &[db], |_, _| {}),
                 None => self.clear(kind),
             }
         }
@@ -219,14 +226,11 @@ impl Catalog {
 
     pub(crate) fn swap_databases(&mut self, a: u16, b: u16) {
         for kind in Kind::scoped() {
-            let (of_a, of_b) = (self.take_database(kind, a), self.take_database(kind, b));
-            for (texts, db) in [(of_a, b), (of_b, a)] {
-                for old in texts.iter().filter_map(|text| Scoped::parse(text)) {
-                    let text = Scoped { db, ..old }.to_text();
-                    let name = Scoped::full_name(db, old.name);
-                    self.change(kind).insert(name.into(), text.into());
-                }
-            }
+            self.drain(kind, &[a, b], |texts, old| {
+                let db = if old.db == a { b } else { a };
+                let text = Scoped { db, ..old }.to_text();
+                texts.insert(Scoped::full_name(db, old.name).into(), text.into());
+            });
         }
     }
 
@@ -251,6 +255,13 @@ impl Catalog {
         all.flat_map(|kind| self.of(kind).iter().map(move |text| (kind, text)))
     }
 
+    /// Like [`Catalog::iter`], but unaffected by later changes. Copies no text.
+    pub fn snapshot(&self) -> impl Iterator<Item = (Kind, Arc<[u8]>)> + use<> {
+        let all = Kind::ALL.map(|kind| (kind, self.of(kind).texts.clone()));
+        all.into_iter()
+            .flat_map(|(kind, texts)| texts.into_entries().map(move |it| (kind, it.text.clone())))
+    }
+
     /// Applies an effect. Returns `None` if it is not a catalog effect or is malformed.
     pub fn apply(&mut self, argv: &[&[u8]]) -> Option<()> {
         let kind = Kind::of_command(argv.first()?)?;
@@ -270,35 +281,39 @@ impl Catalog {
 
 impl Definitions {
     pub fn len(&self) -> usize {
-        self.texts.len()
+        self.texts.len
+    }
+
+    /// Returns the total length of the texts.
+    pub fn bytes(&self) -> usize {
+        self.texts.bytes
     }
 
     pub fn is_empty(&self) -> bool {
-        self.texts.is_empty()
+        self.texts.len == 0
     }
 
     /// Returns whether a definition with this name exists.
     pub fn has(&self, name: &[u8]) -> bool {
-        self.texts.contains_key(name)
+        self.get(name).is_some()
     }
 
     /// Returns the text of the named definition.
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        self.texts.get(name).map(|text| &**text)
+        self.texts.get(name)
     }
 
     /// Iterates in order over the names and texts of the definitions whose names start with
     /// `prefix`.
     pub fn with_prefix<P: AsRef<[u8]>>(&self, prefix: P) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let from = (Bound::Included(prefix.as_ref()), Bound::Unbounded);
-        let all = self.texts.range::<[u8], _>(from);
-        let all = all.map(|(name, text)| (&**name, &**text));
+        let all = self.texts.starting_at(prefix.as_ref());
+        let all = all.map(|it| (&*it.name, &*it.text));
         all.take_while(move |(name, _)| name.starts_with(prefix.as_ref()))
     }
 
     /// Iterates over the texts in name order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        self.texts.values().map(|text| &**text)
+        self.texts.starting_at(b"").map(|it| &*it.text)
     }
 
     /// Returns the number of changes made to these definitions.

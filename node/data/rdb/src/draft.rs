@@ -24,7 +24,7 @@ pub struct Draft {
     bytes: Vec<u8>,
     /// The offset and length in `bytes` of each compressible string.
     strings: Vec<(usize, usize)>,
-    compress: bool,
+    pub(crate) compress: bool,
     pub(crate) memory: MemoryGauge,
     pub(crate) reserve: Option<MemoryGauge>,
     /// The length of the longest element that was admitted.

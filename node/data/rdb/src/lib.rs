@@ -24,6 +24,7 @@ mod keys;
 mod long;
 mod module;
 mod module_aux;
+mod preamble;
 mod reader;
 mod sink;
 mod skip;

@@ -7,16 +7,18 @@
 use crate::draft::{Draft, Packer};
 use crate::encode::{self, Dialect};
 use crate::format::{RdbVersion, kind, op};
-use holdfast_engine::catalog::Kind;
+use crate::preamble::{Preamble, Record};
+use holdfast_engine::catalog::{Catalog, Kind};
 use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::types::stream_idempotency::Retention;
 use holdfast_engine::{AccessNote, ValueRef};
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// Buffered output is split into drafts of about this size. This bounds the work of packing one
 /// draft and avoids copying large buffers as they grow.
-const DRAFT_BYTES: usize = 1 << 20;
+pub(crate) const DRAFT_BYTES: usize = 1 << 20;
 /// Output up to this size is buffered even if memory is short, so that a full node can save.
 const SHORT_PENDING_BYTES: usize = 10 << 20;
 /// Memory is short below this much room, which is before clients' writes are refused.
@@ -31,6 +33,8 @@ const SHORT_ROOM_BYTES: usize = 3 << 20;
 pub struct RdbWriter {
     /// Full drafts that precede `out`.
     ahead: VecDeque<Draft>,
+    /// The texts that have yet to be encoded. They follow the first draft of `ahead`.
+    preamble: Option<Preamble>,
     out: Draft,
     /// Keys written while another key was partially written. They are emitted after that key.
     aside: Draft,
@@ -61,6 +65,7 @@ impl RdbWriter {
         out.extend_from_slice(version.magic());
         RdbWriter {
             ahead: VecDeque::new(),
+            preamble: None,
             out,
             aside: Draft::new(compress),
             ahead_aside: VecDeque::new(),
@@ -90,13 +95,26 @@ impl RdbWriter {
 
     /// Writes a function library or a search definition.
     pub fn definition(&mut self, kind: Kind, text: &[u8]) {
-        match kind {
-            Kind::Library => {
-                self.out.push(op::FUNCTION2);
-                self.out.string(text);
-            }
-            Kind::Search => self.aux(crate::format::AUX_SEARCH, text),
+        Record::of(kind).begin(&mut self.out);
+        self.out.string(text);
+    }
+
+    /// Writes the auxiliary `fields` and all current definitions. They are copied only as the
+    /// output is taken. May be called once, before the first key.
+    pub fn preamble(&mut self, fields: Vec<(&'static str, Arc<[u8]>)>, catalog: &Catalog) {
+        assert!(self.ahead.is_empty(), "the preamble precedes the keys");
+        let fields = fields.into_iter().map(|it| (Record::Aux(it.0), it.1));
+        let definitions = catalog.snapshot().map(|it| (Record::of(it.0), it.1));
+        let mut preamble = Preamble::new(Box::new(fields.chain(definitions)));
+        if preamble.fill(&mut self.out) {
+            self.ahead.push_back(self.out.take());
+            self.preamble = Some(preamble);
         }
+    }
+
+    /// Returns whether taking a draft encodes another one, so that it frees no memory.
+    pub fn is_in_preamble(&self) -> bool {
+        self.preamble.is_some()
     }
 
     /// Selects the database for the following keys. [`RdbWriter::key`] calls this automatically
@@ -319,6 +337,13 @@ impl RdbWriter {
     /// Takes the next draft without packing it. More output may remain.
     pub fn take_draft(&mut self) -> Draft {
         let draft = self.ahead.pop_front().unwrap_or_else(|| self.out.take());
+        if let Some(mut preamble) = self.preamble.take() {
+            let mut next = Draft::new(draft.compress);
+            self.preamble = preamble.fill(&mut next).then_some(preamble);
+            if !next.is_empty() {
+                self.ahead.push_front(next);
+            }
+        }
         self.taken += draft.len() as u64;
         draft
     }
@@ -342,6 +367,31 @@ fn bytes_of(drafts: &VecDeque<Draft>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn definitions_are_copied_as_the_output_is_taken() {
+        let mut catalog = Catalog::default();
+        let [mut eager, mut lazy] = [RdbVersion::V80; 2].map(RdbWriter::new);
+        eager.aux("lua", b"return 1");
+        for (name, len) in [10, 700_000, 700_000, 4 << 20, 10].into_iter().enumerate() {
+            let text = format!("#!lua name={name}\n{}", "x".repeat(len));
+            catalog.put(Kind::Library, text.as_bytes()).unwrap();
+            eager.definition(Kind::Library, text.as_bytes());
+        }
+        lazy.preamble(vec![("lua", b"return 1"[..].into())], &catalog);
+        catalog.remove(Kind::Library, b"4");
+        for writer in [&mut eager, &mut lazy] {
+            writer.select_db(1);
+            writer.finish();
+        }
+        let mut file: Vec<u8> = Vec::new();
+        while lazy.ready_bytes() > 0 {
+            assert!(lazy.pending_bytes() < 2 * DRAFT_BYTES);
+            file.extend(lazy.take_part());
+        }
+        file.extend(lazy.take());
+        assert!(file == eager.take());
+    }
 
     #[test]
     fn a_full_node_buffers_one_long_element_within_its_reserve() {

@@ -134,9 +134,7 @@ impl PatchExports {
         let writer = &mut sink.writer;
         writer.aux(AUX_POSITION, position.to_string().as_bytes());
         writer.aux(AUX_KEY_COUNT, count.to_string().as_bytes());
-        for (kind, text) in core.engine.catalog.iter() {
-            writer.definition(kind, text);
-        }
+        writer.preamble(Vec::new(), &core.engine.catalog);
         sink.writer.set_reserve(core.host.snapshot_reserve());
         let id = core.engine.snapshot_begin_keys(names, Box::new(sink));
         self.0.insert(id, Export { mark, last: None });

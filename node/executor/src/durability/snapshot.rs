@@ -227,9 +227,7 @@ impl Snapshots {
         // Write the log format version before the data, so that a Holdfast version that does not
         // support it stops reading here.
         sink.writer.aux(AUX_LEVEL, level.to_string().as_bytes());
-        for (kind, text) in core.engine.catalog.iter() {
-            sink.writer.definition(kind, text);
-        }
+        sink.writer.preamble(Vec::new(), &core.engine.catalog);
         write_sizes(core, &mut sink.writer);
         let log_bytes = core.config.size("raft-log-max-bytes") as u64;
         let log_bytes = log_bytes.saturating_mul(SNAPSHOT_WAIT_LOGS);

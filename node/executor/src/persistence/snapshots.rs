@@ -167,16 +167,14 @@ fn begin_rdb(
         writer.aux("repl-id", ex.replicas.id().as_bytes());
         let at = ex.core.shard.journal.position().to_string();
         writer.aux("repl-offset", at.as_bytes());
-        for body in ex.scripts.streamed_bodies().filter(|_| ex.core.follows()) {
-            writer.aux(SCRIPT_FIELD, body);
-        }
     }
     if for_replicas && let Some(text) = open_slots_text(&ex.core) {
         writer.aux("cluster-slot-states", text.as_bytes());
     }
-    for (kind, text) in ex.core.engine.catalog.iter() {
-        writer.definition(kind, text);
-    }
+    let has_scripts = ex.replicas.is_active() && ex.core.follows();
+    let bodies = ex.scripts.streamed_bodies().filter(|_| has_scripts);
+    let fields = bodies.map(|body| (SCRIPT_FIELD, body)).collect();
+    writer.preamble(fields, &ex.core.engine.catalog);
     if without_keys {
         return writer;
     }

@@ -7,6 +7,7 @@ use holdfast_config::split_bytes;
 use holdfast_resp::quoting::excerpt;
 use holdfast_script::{FLAGS, Interpreter, Script};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Maximum number of cached scripts from `EVAL`. Scripts from `SCRIPT LOAD` are pinned and do not
 /// count.
@@ -26,7 +27,7 @@ struct Cached {
     /// `None` until it is compiled.
     script: Option<Script>,
     flags: Option<u8>,
-    body: Box<[u8]>,
+    body: Arc<[u8]>,
     /// The value of the use counter at the script's last use, or `None` if it is pinned.
     used: Option<u64>,
     /// The value of [`Cache::additions`] when the script was last announced to other nodes.
@@ -93,6 +94,10 @@ impl Cache {
 
     pub fn body(&self, sha: &[u8; 20]) -> Option<&[u8]> {
         self.scripts.get(sha).map(|cached| &*cached.body)
+    }
+
+    pub fn shared_body(&self, sha: &[u8; 20]) -> Option<Arc<[u8]>> {
+        self.scripts.get(sha).map(|cached| cached.body.clone())
     }
 
     /// Returns the flags from a script's shebang line, if it has one.

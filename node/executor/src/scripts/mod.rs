@@ -35,6 +35,7 @@ use holdfast_script::{Interpreter, LogLevel, Options, Script};
 use holdfast_shard::fields::to_hex;
 use libraries::Loaded;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// Flags of scripts and functions, as bits in the order of [`holdfast_script::FLAGS`].
 pub(crate) const NO_WRITES: u8 = 1;
@@ -304,9 +305,9 @@ impl Scripts {
     }
 
     /// Returns the source of the scripts that the primary may call by SHA-1.
-    pub fn streamed_bodies(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn streamed_bodies(&self) -> impl Iterator<Item = Arc<[u8]>> {
         let bodies = self.streamed.iter();
-        bodies.filter_map(move |sha| self.cache.body(sha))
+        bodies.filter_map(move |sha| self.cache.shared_body(sha))
     }
 
     /// Unloads all functions, after the keyspace has been replaced by one with its own libraries.

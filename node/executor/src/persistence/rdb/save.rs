@@ -216,7 +216,9 @@ impl Saving {
             return;
         };
         self.early_bytes += sink.writer.pending_bytes().saturating_sub(self.seen_bytes) as u64;
-        while sink.writer.ready_bytes() >= DRAFT_BYTES {
+        while sink.writer.ready_bytes() >= DRAFT_BYTES
+            && (self.waiting.is_empty() || !sink.writer.is_in_preamble())
+        {
             self.wait(sink.writer.take_draft());
         }
         self.seen_bytes = sink.writer.pending_bytes();
@@ -554,6 +556,10 @@ fn refusal(writer: &RdbWriter) -> Option<String> {
 /// Runs one snapshot step. Queues its output for the file writer once there is enough or the
 /// snapshot is done. Returns the number of bytes serialized.
 fn save_step(engine: &mut Engine, saving: &mut Saving, keys: usize) -> usize {
+    if sink_of(engine, saving.id).is_some_and(|sink| sink.writer.is_in_preamble()) {
+        saving.cut_draft(engine);
+        return saving.waiting_bytes;
+    }
     let before = sink_of(engine, saving.id).map_or(0, |sink| sink.writer.pending_bytes());
     saving.early_bytes += before.saturating_sub(saving.seen_bytes) as u64;
     let progress = engine.snapshot_step(saving.id, keys);
