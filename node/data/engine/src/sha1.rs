@@ -1,11 +1,20 @@
 //! SHA-1 (FIPS 180-4), for digests that must match Valkey's. Not for security purposes.
 
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 
 /// Returns the SHA-1 hash of `data`.
 pub fn sha1(data: &[u8]) -> [u8; 20] {
+    sha1_of_parts([data])
+}
+
+/// Returns the SHA-1 hash of the concatenation of `parts`.
+pub fn sha1_of_parts(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> [u8; 20] {
+    let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+    for part in parts {
+        context.update(part.as_ref());
+    }
     let mut hash = [0; 20];
-    hash.copy_from_slice(digest(&SHA1_FOR_LEGACY_USE_ONLY, data).as_ref());
+    hash.copy_from_slice(context.finish().as_ref());
     hash
 }
 

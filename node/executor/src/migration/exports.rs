@@ -2,6 +2,7 @@
 //! and with the later writes to its slots.
 
 use super::exec::{ExecEvent, ExecMigrations, ExportStep, Flow};
+use super::stream::UNCHECKED_BUFFER_BYTES;
 use super::stream::{KeyForm, KeySink, Stream, tap_from};
 use super::throttle::Throttle;
 use crate::account::Buffer;
@@ -11,6 +12,7 @@ use crate::core::current_keys::CurrentKeys;
 use crate::core::sinks::{Piece, Sink, SinkContext};
 use crate::executor::Executor;
 use crate::persistence::rdb::save::{is_full, keys_allowed_since};
+use holdfast_engine::catalog::Kind;
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, SlotRanges, SlotSet};
 use holdfast_raft_log::batch_sizes::varied;
@@ -57,6 +59,18 @@ pub(super) struct Export {
 }
 
 impl Export {
+    /// Returns why the export must fail if the definitions that it has yet to send exceed `room`.
+    pub fn catalog_failure(&self, engine: &Engine, room: usize) -> Option<&'static str> {
+        let (catalog, search) = (&engine.catalog, engine.catalog.of(Kind::Search));
+        let mut bytes = catalog.of(Kind::Library).bytes();
+        if self.offered != Some(catalog.changes()) {
+            // They are listed and encoded in buffers that double, and then copied to the stream.
+            bytes += 3 * search.bytes() + 64 * search.len();
+        }
+        (self.form == KeyForm::Chunks && !self.ended && bytes > room.max(UNCHECKED_BUFFER_BYTES))
+            .then_some("the source lacks the memory to copy its functions and search definitions")
+    }
+
     /// Writes the catalog's definitions, such as search indexes, to the migration stream if they
     /// have changed since they were last written.
     fn offer_definitions(&mut self, engine: &Engine) {
@@ -131,6 +145,11 @@ pub(crate) fn begin_export(
 /// Advances an export job's snapshot by one step. Returns `None` if the job has no snapshot.
 pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
     let (core, export) = (&mut ex.core, ex.migrate.exports.get_mut(&job)?);
+    if let Some(why) = export.catalog_failure(&core.engine, core.host.room()) {
+        end_export(ex, job);
+        ex.migrate.report(ExecEvent::ExportEnded(job, why));
+        return None;
+    }
     let allowed = keys_allowed_since(core, export.begun_us);
     // All running snapshots share one scan of the keyspace, so a step also queues keys for the
     // others. Wait if any of their buffers is full.

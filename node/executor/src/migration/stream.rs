@@ -68,7 +68,7 @@ pub fn command_len(argv: &[&[u8]]) -> u64 {
 /// size at which a connection allocates a separate buffer for an argument.
 const CHUNK_BYTES: usize = 24 * 1024;
 /// This much is buffered even if memory is short, so that a full node can give away slots.
-const UNCHECKED_BUFFER_BYTES: usize = 10 << 20;
+pub(super) const UNCHECKED_BUFFER_BYTES: usize = 10 << 20;
 
 /// The form of the keys in a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

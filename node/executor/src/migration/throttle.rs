@@ -106,6 +106,9 @@ pub(crate) fn throttle_exports(ex: &mut Executor) {
             let why = "too many writes were buffered while a large key made no progress";
             failed = Some((*job, why));
         }
+        if let Some(why) = export.catalog_failure(&ex.core.engine, room) {
+            failed = Some((*job, why));
+        }
         // Commands add keys to the stream even while its window is full.
         export.stream.set_room(room);
         let queued = export.stream.gathered() + export.flow.in_flight() as usize;

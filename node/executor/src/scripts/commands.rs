@@ -318,16 +318,15 @@ fn function_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn function_dump(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let bytes = ex
-        .core
-        .engine
-        .catalog
-        .of(Library)
-        .iter()
-        .map(<[u8]>::len)
-        .sum();
+    let bytes = ex.core.engine.catalog.of(Library).bytes();
     if !ex.core.may_show_functions(id) || !ex.core.admits_reply(id, bytes) {
         return;
+    }
+    // The payload is encoded in a buffer that doubles, and then compressed.
+    if bytes > UNCHECKED_BYTES.max(ex.core.host.room() / 4) {
+        return ex
+            .core
+            .reply_error(id, holdfast_engine::CmdError::NO_MEMORY_TEXT);
     }
     let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;
     let payload = codec.encode_functions(ex.core.engine.catalog.of(Library).iter());

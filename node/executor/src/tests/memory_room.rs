@@ -675,3 +675,23 @@ fn libraries_that_do_not_fit_are_refused_unless_already_acknowledged() {
         2
     );
 }
+
+#[test]
+fn search_commands_that_copy_stored_text_need_room() {
+    let (mut t, long) = (Test::new(false), "x".repeat(20_000));
+    let words: String = (0..20).map(|n| format!(" w{n}")).collect();
+    ask(&mut t, "FT.CREATE i SCHEMA t TEXT");
+    ask(&mut t, &format!("FT.SYNUPDATE i {long}{words}"));
+    ask(&mut t, &format!("FT.DICTADD {long}{words}"));
+    ask(&mut t, &format!("HSET h a {}", long.repeat(20)));
+    for (command, reply) in [
+        (format!("FT.DICTDEL {long}{words}"), ":20"),
+        ("FT.ADD i h 1 REPLACE IF @a FIELDS t x".into(), "+OK"),
+        ("FT.DROPINDEX i".into(), "+OK"),
+    ] {
+        t.ex.core.host = Box::new(Tight(3 * MIB / 2));
+        assert!(ask(&mut t, &command).starts_with("-OOM"), "{command:.20}");
+        t.ex.core.host = Box::new(Tight(100 * MIB));
+        assert_eq!(ask(&mut t, &command).trim_end(), reply);
+    }
+}

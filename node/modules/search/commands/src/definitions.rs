@@ -92,6 +92,10 @@ impl Name {
         Name(Vec::new())
     }
 
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
     /// Returns the index name if this names an index definition.
     pub fn of_index(&self) -> Option<&[u8]> {
         self.0.strip_prefix(&[INDEX])

@@ -9,15 +9,20 @@ use crate::{Error, Index, Language, Query, Search};
 
 /// Maximum size of the output, in bytes.
 const EXPLAIN_BYTES_MAX: usize = 16 << 20;
+/// Output up to this size is allowed even if memory is short.
+const UNCHECKED_BYTES: usize = 128 << 10;
 
 impl Index {
     /// Returns the output of `FT.EXPLAIN`. Each line ends with a line feed.
     pub fn explain(&self, query: &Query, search: &Search<'_>) -> Result<Vec<u8>, Error> {
         let language = search.language.unwrap_or(self.schema.language);
+        let room = search.room.map_or(usize::MAX, |room| room() as usize);
         let mut writer = Writer {
             index: self,
             language,
             text: Vec::new(),
+            // The buffer doubles, and escaping it for a reply can triple its copies.
+            bytes_max: (room / 16).clamp(UNCHECKED_BYTES, EXPLAIN_BYTES_MAX),
             depth: 0,
         };
         let filter = |writer: &mut Writer<'_>| {
@@ -38,7 +43,7 @@ impl Index {
             }
             None => filter(&mut writer),
         }
-        if writer.text.len() > EXPLAIN_BYTES_MAX {
+        if writer.text.len() > writer.bytes_max {
             return Err(Error::new("The explanation is too long"));
         }
         Ok(writer.text)
@@ -49,12 +54,13 @@ struct Writer<'a> {
     index: &'a Index,
     language: Language,
     text: Vec<u8>,
+    bytes_max: usize,
     depth: usize,
 }
 
 impl Writer<'_> {
     fn put(&mut self, parts: &[&[u8]]) {
-        if self.text.len() <= EXPLAIN_BYTES_MAX {
+        if self.text.len() <= self.bytes_max {
             parts
                 .iter()
                 .for_each(|part| self.text.extend_from_slice(part));

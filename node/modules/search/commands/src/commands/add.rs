@@ -5,11 +5,12 @@ use std::cell::Cell;
 use holdfast_aggregate::{Args, Expression, Value, parse_number, shown};
 use holdfast_engine::rows::{Row, key_at};
 use holdfast_engine::types::HashValue;
-use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
 use holdfast_index::{Kind, Language, Schema};
 
 use super::{UNKNOWN, documents, named_index};
 use crate::definitions::{self, Name, body_of};
+use crate::query::check_room;
 use crate::rows::SEARCH;
 use crate::source::Source;
 use crate::state::State;
@@ -67,7 +68,12 @@ impl<'a> Request<'a> {
 
 /// Evaluates the `IF` condition against a hash. The result is false if the condition needs a schema
 /// field that the hash lacks.
-fn holds(condition: &[u8], schema: &Schema, source: Option<Source<'_>>) -> Result<bool, String> {
+fn holds(
+    condition: &[u8],
+    schema: &Schema,
+    source: Option<Source<'_>>,
+    room: usize,
+) -> Result<bool, String> {
     let expression = Expression::parse(condition)?;
     let Some(Source::Hash(fields)) = source else {
         return Ok(false);
@@ -77,18 +83,22 @@ fn holds(condition: &[u8], schema: &Schema, source: Option<Source<'_>>) -> Resul
         let name = shown(name);
         return Err(format!("Property `{name}` not loaded nor in pipeline"));
     }
-    let is_lacking = Cell::new(false);
+    let (is_lacking, copied) = (Cell::new(false), Cell::new(0_usize));
     let property = |at: usize| {
         let name = &expression.properties()[at];
         let field = schema.field(name).map(|at| &schema.fields[at]);
         let text = fields.get(field.map_or(name, |it| &it.path));
         is_lacking.set(text.is_none());
         let text = text?;
+        copied.set(copied.get() + text.len());
+        check_room(copied.get(), room).ok()?;
         let number = field.filter(|it| it.kind == Kind::Numeric);
         let number = number.and_then(|_| parse_number(&text));
         Some(number.map_or_else(|| Value::text(&text), Value::Number))
     };
-    match expression.holds(&property) {
+    let value = expression.evaluate_within(&property, room);
+    check_room(copied.get(), room)?;
+    match value.map(|it| it.is_true()) {
         Err(_) if is_lacking.get() => Ok(false),
         outcome => outcome,
     }
@@ -129,7 +139,11 @@ fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if let Some(condition) = request.condition.filter(|_| exists) {
         let source = engine.stored(call.db, key);
         let source = source.and_then(|(value, _)| Source::of(value, call.now_ms));
-        if !holds(condition, &schema, source).map_err(CmdError::text)? {
+        let room = match call.mode == Mode::Apply {
+            true => usize::MAX,
+            false => call.room() / 6,
+        };
+        if !holds(condition, &schema, source, room).map_err(CmdError::text)? {
             call.reply_simple("NOADD");
             return DONE;
         }

@@ -6,7 +6,8 @@ use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::derived::Request;
 use holdfast_engine::rows::Row;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
-use holdfast_index::{DocId, Schema};
+use holdfast_index::{DocId, Index, Schema};
+use holdfast_resp::UNCHECKED_BYTES;
 
 use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
@@ -24,6 +25,8 @@ const FIRST_STEP_US: usize = 500;
 /// Number of documents per batch that is deleted ahead of dropping their index. The drop itself
 /// deletes up to two batches.
 pub(crate) const DROPPED_BATCH: usize = 128;
+/// A key counts as one more document of a batch for each multiple of this length.
+const DROPPED_KEY_BYTES: usize = 512;
 /// After this long without a batch, a drop is taken to be abandoned.
 const DROP_GAP_MS: u64 = 30_000;
 
@@ -191,14 +194,31 @@ fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdR
     store(engine, call, &name, &schema)
 }
 
+/// Iterates over the names of an index's aliases, of its synonyms, and of the index itself.
+fn names_of<'a>(definitions: Definitions<'a>, name: &'a [u8]) -> impl Iterator<Item = Name> {
+    let (aliases, synonyms) = (Name::aliases(), Name::synonyms(name));
+    let own = definitions.list(&aliases).filter(move |it| it.1 == name);
+    let words = definitions.list(&synonyms);
+    own.map(move |it| aliases.with(it.0))
+        .chain(words.map(move |it| synonyms.with(it.0)))
+        .chain([Name::index(name)])
+}
+
+/// Returns the memory needed to delete a key or a definition. Its name is copied to a list, to an
+/// effect, to the log and to the links.
+fn deletion_bytes(name: &[u8]) -> usize {
+    5 * (name.len() + 32)
+}
+
+/// Returns the memory that [`remove`] needs.
+fn removal_bytes(engine: &Engine, db: u16, name: &[u8]) -> usize {
+    let names = names_of(Definitions::of(engine, db), name);
+    names.map(|it| deletion_bytes(it.as_bytes())).sum()
+}
+
 /// Removes an index with its aliases and synonyms.
 pub(crate) fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
-    let definitions = Definitions::of(engine, call.db);
-    let (aliases, synonyms) = (Name::aliases(), Name::synonyms(name));
-    let own = definitions.list(&aliases).filter(|it| it.1 == name);
-    let mut names: Vec<Name> = own.map(|(alias, _)| aliases.with(alias)).collect();
-    names.extend(definitions.list(&synonyms).map(|it| synonyms.with(it.0)));
-    names.push(Name::index(name));
+    let names: Vec<Name> = names_of(Definitions::of(engine, call.db), name).collect();
     for name in &names {
         definitions::remove(engine, call, name);
     }
@@ -228,8 +248,7 @@ pub(crate) fn documents_of(
         let served = keys.filter(|key| view.engine().serves(key));
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for key in served.take(limit) {
-            // Each key is also copied to an effect, to the log and to the links.
-            bytes += 5 * (key.len() + 32);
+            bytes += deletion_bytes(key);
             if call.mode != Mode::Apply {
                 call.check_room(bytes)?;
             }
@@ -244,6 +263,17 @@ pub(crate) fn documents_of(
     })
 }
 
+/// Returns how many of the first documents fill a batch of `size`.
+fn batch_len(index: &Index, size: usize) -> usize {
+    let mut used = 0;
+    let fitting = index.docs(DocId(0)).take_while(|doc| {
+        let has_room = used < size;
+        used += 1 + index.key(*doc).len() / DROPPED_KEY_BYTES;
+        has_room
+    });
+    fitting.count()
+}
+
 /// If the command drops a large index with its documents and is certain to be permitted, returns
 /// the next documents to delete ahead of it.
 pub(crate) fn early_deletions(
@@ -254,9 +284,13 @@ pub(crate) fn early_deletions(
     now_ms: u64,
 ) -> Option<Vec<Vec<u8>>> {
     let name = deletes_documents(spec, argv).then(|| argv[1])?;
-    let live = indexes.get(db, &Definitions::of(engine, db).resolve(name)?)?;
+    let name = Definitions::of(engine, db).resolve(name)?;
+    let live = indexes.get(db, &name)?;
+    let has_begun = now_ms < live.drop_batches.valid_until_ms;
+    let room = engine.derived_memory().room().max(UNCHECKED_BYTES);
     let (schema, may_use) = (live.index.schema(), |key: &[u8]| engine.user_may_use(key));
-    let is_due = live.index.len() > 2 * DROPPED_BATCH
+    let is_due = live.index.len() > batch_len(&live.index, 2 * DROPPED_BATCH)
+        && (has_begun || removal_bytes(engine, db, &name) <= room)
         && !schema.skip_initial_scan
         && schema.prefixes.iter().all(|it| allows_prefix(it, may_use))
         && !live.is_behind(now_ms)
@@ -264,13 +298,13 @@ pub(crate) fn early_deletions(
         && !live.is_over_limit()
         && !live.lacks_memory();
     let batch = is_due.then(|| live.drop_batches.next(live.index.len(), now_ms))?;
-    (live.index.len() > batch.saturating_mul(2)).then(|| {
+    (live.index.len() > batch_len(&live.index, batch.saturating_mul(2))).then(|| {
         // A hash with an expired field may no longer match the index's filter.
         let is_certain = |key: &[u8]| !live.due(now_ms).any(|it| **it == *key);
         let keys = live
             .index
             .docs(DocId(0))
-            .take(batch)
+            .take(batch_len(&live.index, batch))
             .map(|doc| live.index.key(doc));
         let keys = keys.filter(|key| engine.may_show(key) && is_certain(key));
         keys.map(<[u8]>::to_vec).collect()
@@ -284,6 +318,10 @@ fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> 
         true => documents_of(engine, call, &name, usize::MAX)?,
         false => Vec::new(),
     };
+    if call.mode != Mode::Apply {
+        let key_bytes: usize = keys.iter().map(|it| deletion_bytes(it)).sum();
+        call.check_room(key_bytes + removal_bytes(engine, call.db, &name))?;
+    }
     remove(engine, call, &name);
     for key in &keys {
         documents::delete(engine, call, key);

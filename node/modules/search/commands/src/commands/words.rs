@@ -23,7 +23,8 @@ fn add_all(engine: &mut Engine, call: &mut Call<'_>, names: impl Iterator<Item =
     added
 }
 
-/// Fails unless there is room to define each argument under a name that repeats `prefix_len` bytes.
+/// Fails unless there is room to define or remove each argument under a name that repeats
+/// `prefix_len` bytes.
 fn check_room(call: &Call<'_>, prefix_len: usize) -> Result<(), CmdError> {
     // A definition is held by the catalog, by its index, and by the log.
     const COPIES: usize = 8;
@@ -86,6 +87,7 @@ fn dictadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn dictdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    check_room(call, call.arg(1).len())?;
     let mut removed = 0;
     for word in &call.argv[2..] {
         let name = Name::word(call.arg(1), word);

@@ -179,6 +179,11 @@ fn carry_out(
     }
     let class = Class::of(&command.spec);
     let deletes = deletes_documents(&command.spec, call.argv);
+    let is_sharing = command.spec.syscmd && call.arg_is(1, "SHARE");
+    // A change sends all definitions to every shard, so each must have room before it starts.
+    if matches!(task, Task::Fetch(_)) || matches!(task, Task::Check) && !is_sharing {
+        version::check_room(engine, call)?;
+    }
     match (task, class) {
         (Task::Read(dialect), Some(class)) if class != Class::Change => {
             let set = |engine: &mut Engine, dialect| {

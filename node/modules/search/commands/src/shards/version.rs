@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 
 use holdfast_aggregate::Result;
-use holdfast_engine::sha1::sha1;
-use holdfast_engine::{Call, Engine};
+use holdfast_engine::catalog::Kind;
+use holdfast_engine::sha1::{sha1, sha1_of_parts};
+use holdfast_engine::{Call, CmdError, Engine};
 
 use super::wire::{Reader, Writer};
 use crate::definitions::{self, Definitions, Name};
@@ -33,7 +34,10 @@ impl Version {
     pub(super) fn of(engine: &mut Engine, db: u16) -> Version {
         State::with(engine, |state, engine| {
             let known = state.versions.entry(db);
-            *known.or_insert_with(|| Set::of(engine, db).version())
+            *known.or_insert_with(|| {
+                let count = listed(engine, db).count();
+                History::of(engine, db).version(count, listed(engine, db))
+            })
         })
     }
 
@@ -60,8 +64,25 @@ impl Version {
 }
 
 pub(super) fn digest(bytes: &[u8]) -> u64 {
-    let start = sha1(bytes).first_chunk().copied();
-    start.map_or(0, u64::from_le_bytes)
+    shortened(sha1(bytes))
+}
+
+fn shortened(hash: [u8; 20]) -> u64 {
+    hash.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
+/// Iterates in order over the names and bodies of a database's definitions.
+fn listed(engine: &Engine, db: u16) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let all = Definitions::of(engine, db).list(&Name::all());
+    all.filter(|it| !Name::is_version(it.0))
+}
+
+/// Fails unless there is room to send or install a [`Set`] of the current size.
+pub(super) fn check_room(engine: &Engine, call: &Call<'_>) -> std::result::Result<(), CmdError> {
+    const COPIES: usize = 8;
+    const LISTED_BYTES: usize = 128;
+    let all = engine.catalog.of(Kind::Search);
+    call.check_room(COPIES * all.bytes() + LISTED_BYTES * all.len())
 }
 
 /// The version record stored in the catalog.
@@ -89,6 +110,30 @@ impl History {
             origin,
             last,
         })
+    }
+
+    /// Returns the version of `count` definitions. The digest covers their encoding in a [`Set`].
+    fn version<'a>(
+        &self,
+        count: usize,
+        all: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    ) -> Version {
+        let mut head = Writer::default();
+        head.count(count);
+        let encoded = all.map(|(name, body)| {
+            let mut out = Writer(Vec::with_capacity(name.len() + body.len() + 10));
+            out.bytes(name);
+            out.bytes(body);
+            out.0
+        });
+        Version {
+            changes: self.changes,
+            origin: self.origin,
+            digest: match count {
+                0 => 0,
+                _ => shortened(sha1_of_parts(std::iter::once(head.0).chain(encoded))).max(1),
+            },
+        }
     }
 
     fn to_body(&self) -> Vec<u8> {
@@ -139,36 +184,23 @@ pub(super) struct Set<'a> {
 
 impl<'a> Set<'a> {
     pub fn of(engine: &'a Engine, db: u16) -> Set<'a> {
-        let all = Definitions::of(engine, db).list(&Name::all());
         Set {
             history: History::of(engine, db),
-            all: all.filter(|it| !Name::is_version(it.0)).collect(),
+            all: listed(engine, db).collect(),
         }
-    }
-
-    fn write_all(&self, out: &mut Writer) {
-        out.list(&self.all, |out, (name, body)| {
-            out.bytes(name);
-            out.bytes(body);
-        });
     }
 
     fn version(&self) -> Version {
-        let mut out = Writer::default();
-        self.write_all(&mut out);
-        Version {
-            changes: self.history.changes,
-            origin: self.history.origin,
-            digest: match self.all.is_empty() {
-                true => 0,
-                false => digest(&out.0).max(1),
-            },
-        }
+        self.history
+            .version(self.all.len(), self.all.iter().copied())
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Writer(self.history.to_body());
-        self.write_all(&mut out);
+        out.list(&self.all, |out, (name, body)| {
+            out.bytes(name);
+            out.bytes(body);
+        });
         out.0
     }
 
@@ -254,8 +286,9 @@ pub(super) fn databases(engine: &Engine) -> impl Iterator<Item = u16> {
 /// Returns the version records that the databases should have after a flush.
 pub(super) fn after_flush(engine: &Engine) -> Vec<Vec<u8>> {
     let text = |db| {
-        let Set { mut history, all } = Set::of(engine, db);
-        history.changes = history.changes.saturating_add(u64::from(!all.is_empty()));
+        let mut history = History::of(engine, db);
+        let has_any = listed(engine, db).next().is_some();
+        history.changes = history.changes.saturating_add(u64::from(has_any));
         Name::version().text(db, &history.to_body())
     };
     databases(engine).map(text).collect()

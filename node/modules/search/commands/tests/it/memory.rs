@@ -161,3 +161,30 @@ fn the_list_of_hits_stops_at_the_free_memory() {
     assert!(node.run(count).contains("OOM The query"));
     assert_eq!(node.run(COUNT), "[33000]");
 }
+
+#[test]
+fn long_keys_are_dropped_in_short_batches() {
+    let mut node = with_index("SCHEMA a TAG");
+    let long = "k".repeat(40_000);
+    (0..10).for_each(|n| drop(node.run(&format!("HSET {long}{n} a x"))));
+    settle(&mut node, PLENTY);
+    let argv = ["FT.DROPINDEX", "i", "DD"].map(str::as_bytes);
+    let spec = &holdfast_engine::Engine::command(argv[0]).unwrap().spec;
+    let keys = node
+        .engine
+        .early_deletions((spec, &argv[..]), 0, node.now_ms);
+    assert_eq!(keys.len(), 2);
+}
+
+#[test]
+fn a_long_explanation_needs_room() {
+    let mut node = with_index("SCHEMA a TEXT");
+    node.run(&format!("FT.SYNUPDATE i {} x", "g".repeat(50_000)));
+    for room in [PLENTY, 1] {
+        settle(&mut node, room);
+        assert_eq!(
+            node.run("FT.EXPLAIN i 'x x x x'").contains("too long"),
+            room == 1
+        );
+    }
+}
