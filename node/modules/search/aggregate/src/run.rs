@@ -112,6 +112,11 @@ impl Row {
         self.cells[column] = Some(value);
     }
 
+    fn spare_bytes(&self) -> usize {
+        (self.cells.capacity() - self.cells.len()) * size_of::<Option<Value>>()
+            + (self.others.capacity() - self.others.len()) * size_of::<(Text, Value)>()
+    }
+
     pub fn memory(&self) -> usize {
         let cell = |it: &Option<Value>| it.as_ref().map_or(size_of::<Value>(), Value::memory);
         let other = |(name, value): &(Text, Value)| 32 + name.len() + value.memory();
@@ -124,7 +129,7 @@ impl Row {
 #[derive(Debug)]
 pub struct Output {
     pub rows: std::collections::VecDeque<Row>,
-    /// Memory used by the rows, in bytes.
+    /// Memory allocated for the rows, the columns and the stages, in bytes.
     pub memory: usize,
     /// The final value of the counter described at [`Row::counted`].
     pub counted: usize,
@@ -136,7 +141,7 @@ pub struct Output {
 impl Output {
     pub fn take_row(&mut self) -> Option<Row> {
         let row = self.rows.pop_front()?;
-        self.memory -= row.memory();
+        self.memory -= row.memory() + row.spare_bytes();
         Some(row)
     }
 
@@ -168,6 +173,11 @@ pub struct Run {
 impl Run {
     pub fn new(plan: Plan, budget: Budget) -> Run {
         let is_holding = |it: &Stage| matches!(it, Stage::Group(_) | Stage::Sort(_));
+        /// A column's slot in the map, and the header of its name.
+        const COLUMN_BYTES: usize = 56;
+        let memory = plan.columns.keys().map(|it| it.len()).sum::<usize>()
+            + plan.columns.capacity() * COLUMN_BYTES
+            + plan.stages.len() * size_of::<(&str, usize)>();
         Run {
             counts_only: plan.counts_only,
             satisfied: 0,
@@ -175,7 +185,7 @@ impl Run {
             budget,
             output: Output {
                 rows: Default::default(),
-                memory: 0,
+                memory,
                 counted: 0,
                 stages: plan.stages.iter().map(|it| (name(it), 0)).collect(),
                 columns: plan.columns,
@@ -303,7 +313,7 @@ impl Run {
             // A reply repeats the names in each row.
             let names = self.output.fields(&row).map(|it| it.0.len());
             budget.spend(memory + names.sum::<usize>())?;
-            self.output.memory += memory;
+            self.output.memory += memory + row.spare_bytes();
             row.counted = self.output.counted;
             self.output.rows.push_back(row);
         }

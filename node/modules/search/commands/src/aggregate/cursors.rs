@@ -28,7 +28,10 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     pub fn allocated_bytes(&self) -> usize {
-        allocated_bytes(&self.pages.output)
+        size_of::<Cursor>()
+            + self.index.len()
+            + self.user.len()
+            + allocated_bytes(&self.pages.output)
     }
 }
 

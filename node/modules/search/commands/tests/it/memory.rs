@@ -188,3 +188,16 @@ fn a_long_explanation_needs_room() {
         );
     }
 }
+
+#[test]
+fn cursors_report_their_names_and_spare_capacity() {
+    let named = format!("APPLY 1 AS {}", "n".repeat(100_000));
+    // A row takes 64 bytes, four slots of 40 bytes for its fields, and two strings.
+    for (steps, least) in [(&named[..], 100_000), ("LOAD *", 127 * (64 + 160 + 48))] {
+        let mut node = with_index("SCHEMA a TAG");
+        (0..128).for_each(|n| drop(node.run(&format!("HSET d{n} a x"))));
+        settle(&mut node, PLENTY);
+        node.run(&format!("FT.AGGREGATE i * {steps} WITHCURSOR COUNT 1"));
+        assert!(node.engine.derived_result_bytes() >= least, "{steps:.10}");
+    }
+}
