@@ -2,8 +2,7 @@
 //! and with the later writes to its slots.
 
 use super::exec::{ExecEvent, ExecMigrations, ExportStep, Flow};
-use super::stream::UNCHECKED_BUFFER_BYTES;
-use super::stream::{KeyForm, KeySink, Stream, tap_from};
+use super::stream::{KeyForm, KeySink, Stream, UNCHECKED_BUFFER_BYTES, tap_from};
 use super::throttle::Throttle;
 use crate::account::Buffer;
 use crate::connection::{Connection, Wait};

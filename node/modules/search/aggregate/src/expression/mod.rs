@@ -89,11 +89,6 @@ impl Expression {
         };
         evaluation.of(&self.root)
     }
-
-    /// Evaluates the expression as a condition. Null, zero and empty values are false.
-    pub fn holds(&self, property: &dyn Fn(usize) -> Option<Value>) -> Result<bool> {
-        Ok(self.evaluate(property)?.is_true())
-    }
 }
 
 /// The remaining part of the [`WORK_BYTES_MAX`] budget, and the error for exceeding it.

@@ -201,3 +201,16 @@ fn cursors_report_their_names_and_spare_capacity() {
         assert!(node.engine.derived_result_bytes() >= least, "{steps:.10}");
     }
 }
+
+#[test]
+fn a_synonym_of_many_pieces_needs_room() {
+    let mut node = with_index("SCHEMA a TEXT");
+    node.run("HSET d a x");
+    node.run(&format!(
+        "FT.SYNUPDATE i g x {}",
+        "y\u{2014}".repeat(50_000)
+    ));
+    settle(&mut node, PLENTY);
+    ROOM_MIB.set(2);
+    assert!(node.run("FT.SEARCH i x").contains("OOM The query"));
+}

@@ -115,6 +115,18 @@ impl<'a> Run<'a> {
         terms.flat_map(|term| self.index.synonyms.of(term))
     }
 
+    /// Fails unless there is room to list the synonyms of a word and to split them into pieces.
+    fn check_synonyms(&mut self, word: &[u8], expr: &Expr, expands: bool) -> Result<(), Error> {
+        let size = |term: &[u8]| match has_unicode_separator(term) {
+            true => term.len() + (pieces(term).count() + 2) * size_of::<Expr>(),
+            false => 2 * size_of::<&[u8]>(),
+        };
+        let terms = self.synonyms(word, expr).take_while(|_| expands);
+        let bytes: usize = terms.map(size).sum();
+        self.may_double(bytes);
+        self.outcome()
+    }
+
     /// Returns a sequence of words for each synonym that documents split into pieces.
     fn split_synonyms(&self, word: &[u8], expr: &Expr, expands: bool) -> Vec<Expr> {
         let schema = self.index.schema();
@@ -183,6 +195,7 @@ impl<'a> Run<'a> {
         expr: &Expr,
         expands: bool,
     ) -> Result<Node<'a>, Error> {
+        self.check_synonyms(word, expr, expands)?;
         let variants = self.variants(word, expr, expands);
         self.count_terms(variants.len())?;
         let operands = variants
@@ -205,6 +218,7 @@ impl<'a> Run<'a> {
     ) -> Result<(), Error> {
         match &expr.form {
             Form::Word { word, is_verbatim } => {
+                self.check_synonyms(word, expr, expands && !is_verbatim)?;
                 for synonym in self.split_synonyms(word, expr, expands && !is_verbatim) {
                     self.visit_tokens(&synonym, false, visit)?;
                 }
