@@ -1,5 +1,8 @@
 //! The memory limit of this process's control group, in cgroups v1 and v2.
 
+use rustix::io::Errno;
+use std::cell::Cell;
+use std::io;
 use std::path::{Component, Path, PathBuf};
 
 /// Above `memory.high`, the kernel throttles a process until it no longer answers.
@@ -25,6 +28,21 @@ pub fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         limits.extend(inherited.map(str::to_owned));
     }
     limits.iter().filter_map(|it| it.trim().parse().ok()).min()
+}
+
+/// Returns the current limit, or `u64::MAX` without one. It does not rise above the `known` limit
+/// while the process lacks the resources to read a file.
+pub fn refresh(known: u64, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> u64 {
+    let most = Cell::new(u64::MAX);
+    let limit = memory_limit(|path| {
+        let bytes = read(path).inspect_err(|error| {
+            if let Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM) = Errno::from_io_error(error) {
+                most.set(known);
+            }
+        });
+        Some(String::from_utf8_lossy(&bytes.ok()?).into())
+    });
+    limit.unwrap_or(u64::MAX).min(most.get())
 }
 
 /// If a line of `mountinfo` describes a hierarchy that can limit this process's memory, returns its
@@ -68,6 +86,12 @@ mod tests {
             let file = own.iter().chain(files).find(|it| Path::new(it.0) == path);
             file.map(|it| it.1.to_owned())
         })
+    }
+
+    #[test]
+    fn limit_outlasts_a_lack_of_descriptors() {
+        assert_eq!(refresh(100, |_| Err(Errno::MFILE.into())), 100);
+        assert_eq!(refresh(100, |_| Err(Errno::NOENT.into())), u64::MAX);
     }
 
     #[test]

@@ -13,6 +13,8 @@ const MIB: u64 = 1 << 20;
 /// Page tables take 8 bytes for each page of 4 KiB, and count against a cgroup's limit.
 const PAGE_TABLE_DIVISOR: u64 = 512;
 
+/// The last known limit of the process's cgroup.
+static CGROUP_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The limit on resident memory.
 static RESIDENT_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The heap's footprint at which only the reserve is left.
@@ -64,10 +66,8 @@ fn rlimit(resource: Resource) -> u64 {
 pub fn limit() -> u64 {
     let info = rustix::system::sysinfo();
     let [physical, swap] = [info.totalram, info.totalswap].map(|it| it * u64::from(info.mem_unit));
-    let cgroup = crate::cgroup::memory_limit(|path| {
-        Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into())
-    });
-    let cgroup = cgroup.unwrap_or(u64::MAX);
+    let cgroup = crate::cgroup::refresh(CGROUP_MAX.load(Relaxed), |path| std::fs::read(path));
+    CGROUP_MAX.store(cgroup, Relaxed);
     let for_system = (physical / 64 + 256 * MIB).min(physical / 8);
     let resident = cgroup.min(physical + swap - for_system);
     RESIDENT_MAX.store(resident, Relaxed);
