@@ -18,6 +18,14 @@ const VALUE_BYTES: usize = 256;
 const VALUE_BYTES_MIN: usize = 60;
 /// The maximum depth to which nested tables are displayed.
 const LEVELS_MAX: u32 = 10;
+/// The length at which values are truncated regardless of `maxlen`.
+const TEXT_BYTES_MAX: usize = 256 << 10;
+/// The size of the output between two stops, beyond which lines are dropped.
+const OUTPUT_BYTES_MAX: usize = 2 << 20;
+/// The number of source lines that can be listed. Each takes memory, even if it is empty.
+const SOURCE_LINES_MAX: usize = 1 << 16;
+/// The size that a line or a value counts in addition to its text.
+const ITEM_BYTES: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct Debugger {
@@ -31,6 +39,7 @@ pub(crate) struct Debugger {
     line: usize,
     /// Output lines not yet sent to the client.
     lines: Vec<Vec<u8>>,
+    output_bytes: usize,
     value_bytes_max: usize,
     /// Whether the hint about truncated values has been shown.
     hinted: bool,
@@ -53,9 +62,9 @@ pub(crate) fn session<'a>(lua: Stack) -> Option<&'a mut Debugger> {
 impl Debugger {
     /// Creates a debugger for the script `source` that stops at the first line.
     pub fn new(source: &[u8]) -> Debugger {
-        let text = source.trim_ascii_end();
+        let lines = source.trim_ascii_end().split(|c| *c == b'\n');
         Debugger {
-            source: text.split(|c| *c == b'\n').map(<[u8]>::to_vec).collect(),
+            source: lines.take(SOURCE_LINES_MAX).map(<[u8]>::to_vec).collect(),
             steps: true,
             value_bytes_max: VALUE_BYTES,
             ..Debugger::default()
@@ -65,7 +74,14 @@ impl Debugger {
     /// Queues a line of output.
     pub fn say(&mut self, text: impl AsRef<[u8]>) {
         let blank = |c: &u8| if matches!(c, b'\r' | b'\n') { b' ' } else { *c };
-        self.lines.push(text.as_ref().iter().map(blank).collect());
+        if self.output_bytes > OUTPUT_BYTES_MAX {
+            return;
+        }
+        self.output_bytes += text.as_ref().len() + ITEM_BYTES;
+        self.lines.push(match self.output_bytes > OUTPUT_BYTES_MAX {
+            true => b"<hint> The output is too long. The rest was dropped.".to_vec(),
+            false => text.as_ref().iter().map(blank).collect(),
+        });
     }
 
     /// Queues a value for output, truncated to `maxlen`.
@@ -90,7 +106,7 @@ impl Debugger {
         let mut text = b"<command>".to_vec();
         for arg in argv.iter().take(SHOWN_MAX) {
             text.push(b' ');
-            text.extend_from_slice(arg);
+            text.extend(shortened(arg, TEXT_BYTES_MAX));
         }
         if let Some(more @ 1..) = argv.len().checked_sub(SHOWN_MAX) {
             text.extend_from_slice(format!(" ... ({more} more)").as_bytes());
@@ -104,7 +120,7 @@ impl Debugger {
             _ if !self.steps => {}
             Ok(reply) => {
                 let mut text = b"<reply> ".to_vec();
-                readable(reply, &mut text);
+                readable(&shortened(reply, TEXT_BYTES_MAX), &mut text);
                 self.say_value(text);
             }
             Err(error) => self.say(format!("<error> {error}")),
@@ -113,6 +129,7 @@ impl Debugger {
 
     /// Takes the queued output lines.
     pub fn take_lines(&mut self) -> Vec<Vec<u8>> {
+        self.output_bytes = 0;
         std::mem::take(&mut self.lines)
     }
 
@@ -125,7 +142,11 @@ impl Debugger {
             (false, true) => "  #",
             (false, false) => "   ",
         };
-        let text = [format!("{mark}{number:<3} ").as_bytes(), line].concat();
+        let text = [
+            format!("{mark}{number:<3} ").into_bytes(),
+            shortened(line, TEXT_BYTES_MAX),
+        ]
+        .concat();
         self.say(text);
     }
 
@@ -356,7 +377,7 @@ fn print(lua: Stack, wanted: &[u8]) {
     while found.is_none()
         && each_local(lua, level, |name| {
             if name == wanted && found.is_none() {
-                found = Some(value(lua, -1, 0));
+                found = Some(top_value(lua));
             }
         })
     {
@@ -365,7 +386,7 @@ fn print(lua: Stack, wanted: &[u8]) {
     if found.is_none() && matches!(wanted, b"KEYS" | b"ARGV") {
         lua.get_element(REGISTRY, REAL_GLOBALS);
         lua.get(-1, if wanted == b"KEYS" { "KEYS" } else { "ARGV" });
-        found = Some(value(lua, -1, 0));
+        found = Some(top_value(lua));
         lua.pop(2);
     }
     let Some(debugger) = session(lua) else { return };
@@ -376,17 +397,19 @@ fn print(lua: Stack, wanted: &[u8]) {
 }
 
 fn print_all(lua: Stack) {
-    let mut all = Vec::new();
+    let mut is_empty = true;
     each_local(lua, 0, |name| {
         if name != b"(*temporary)" {
-            all.push([b"<value> ", name, b" = ", &value(lua, -1, 0)[..]].concat());
+            let text = [b"<value> ", name, b" = ", &top_value(lua)[..]].concat();
+            let Some(debugger) = session(lua) else { return };
+            debugger.say_value(text);
+            is_empty = false;
         }
     });
     let Some(debugger) = session(lua) else { return };
-    if all.is_empty() {
+    if is_empty {
         debugger.say("No local variables in the current context.");
     }
-    all.into_iter().for_each(|text| debugger.say_value(text));
 }
 
 fn trace(lua: Stack) {
@@ -423,7 +446,7 @@ fn evaluate(lua: Stack, code: &[u8]) {
         Ok(()) => own.call(0, 1, 0).map_err(|Raise| "<error> "),
         Err(Raise) => Err("Error compiling code: "),
     };
-    let text = value(own, -1, 0);
+    let text = top_value(own);
     lua.set_top(top);
     let Some(debugger) = session(lua) else { return };
     match done {
@@ -453,7 +476,11 @@ fn call(lua: Stack, words: &[Vec<u8>]) {
 
 /// Implements `server.debug`, which logs its arguments to the debugger.
 pub(crate) fn show_values(lua: Stack) -> Returned {
-    let values: Vec<Vec<u8>> = (1..=lua.top()).map(|at| value(lua, at, 0)).collect();
+    if session(lua).is_none() {
+        return Ok(0);
+    }
+    let mut room = TEXT_BYTES_MAX;
+    let values = Vec::from_iter((1..=lua.top()).map(|at| value(lua, at, 0, &mut room)));
     if let Some(debugger) = session(lua) {
         let begin = format!("<debug> line {}: ", debugger.line).into_bytes();
         debugger.say([begin, values.join(&b", "[..])].concat());
@@ -461,27 +488,54 @@ pub(crate) fn show_values(lua: Stack) -> Returned {
     Ok(0)
 }
 
-/// Formats a Lua value for display.
-fn value(lua: Stack, at: i32, level: u32) -> Vec<u8> {
+fn shortened(text: &[u8], len: usize) -> Vec<u8> {
+    match text.len() > len {
+        true => [&text[..len], b" ..."].concat(),
+        false => text.to_vec(),
+    }
+}
+
+/// Formats the value on top of the stack.
+fn top_value(lua: Stack) -> Vec<u8> {
+    let mut room = TEXT_BYTES_MAX;
+    value(lua, -1, 0, &mut room)
+}
+
+/// Formats a Lua value for display in about `room` bytes, and deducts what it uses.
+fn value(lua: Stack, at: i32, level: u32, room: &mut usize) -> Vec<u8> {
+    *room = room.saturating_sub(ITEM_BYTES);
     if level == LEVELS_MAX || !lua.reserve(4) {
         return b"<max recursion level reached! Nested table?>".to_vec();
     }
     let at = lua.absolute(at);
     match lua.kind(at) {
-        Type::String => lua.text(at).unwrap_or_default().to_vec(),
+        Type::String => {
+            let text = shortened(lua.text(at).unwrap_or_default(), *room);
+            *room = room.saturating_sub(text.len());
+            text
+        }
         Type::Boolean => lua.truth(at).to_string().into_bytes(),
         Type::Number => format_g(lua.number(at).unwrap_or_default(), 6).into_bytes(),
         Type::None | Type::Nil => b"nil".to_vec(),
         Type::Table => {
-            let (mut elements, mut fields) = (Vec::new(), Vec::new());
+            let (mut elements, mut fields) = (Vec::<u8>::new(), Vec::<u8>::new());
             let mut count = 0;
             let mut is_array = true;
             lua.push_nil();
             while lua.next(at) {
+                if *room == 0 {
+                    elements.extend_from_slice(b"...");
+                    fields.extend_from_slice(b"...");
+                    lua.pop(2);
+                    break;
+                }
                 count += 1;
                 is_array &=
                     lua.kind(-2) == Type::Number && lua.number(-2) == Some(f64::from(count));
-                let (key, value) = (value(lua, -2, level + 1), value(lua, -1, level + 1));
+                let (key, value) = (
+                    value(lua, -2, level + 1, room),
+                    value(lua, -1, level + 1, room),
+                );
                 elements.extend([&value[..], b"; "].concat());
                 fields.extend([b"[", &key[..], b"]=", &value[..], b"; "].concat());
                 lua.pop(1);
@@ -508,7 +562,7 @@ fn readable<'a>(reply: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
         out.extend_from_slice(open.as_bytes());
         for i in 0..count {
             rest = readable(rest, out);
-            if i + 1 < count {
+            if i + 1 < count && !rest.is_empty() {
                 let at = usize::try_from(i).unwrap_or_default() % between.len();
                 out.extend_from_slice(between[at].as_bytes());
             }
@@ -555,6 +609,17 @@ mod tests {
         ] {
             assert_eq!(format_g(number, 6), text);
         }
+    }
+
+    #[test]
+    fn output_is_bounded() {
+        let mut debugger = Debugger::new(b"");
+        (0..40).for_each(|_| debugger.on_command(&[&vec![b'x'; 2 * TEXT_BYTES_MAX][..]]));
+        let lines = debugger.take_lines();
+        assert_eq!(lines.len(), OUTPUT_BYTES_MAX / TEXT_BYTES_MAX);
+        assert!(lines[lines.len() - 1].starts_with(b"<hint>"));
+        debugger.say("a");
+        assert_eq!(debugger.take_lines(), [b"a"]);
     }
 
     #[test]
