@@ -170,6 +170,16 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Returns the memory that must be free for `count` effects that each repeat `bytes`, such as
+    /// their key. A write that another node has accepted cannot be refused, and so requires none.
+    #[inline]
+    pub(crate) fn effects_bytes(&self, count: usize, bytes: usize) -> usize {
+        match self.fx.enabled() && self.mode != Mode::Apply {
+            true => count.saturating_mul(LOGGED_COPIES * bytes),
+            false => 0,
+        }
+    }
+
     /// Collects `items`, or fails if the command may not allocate that much.
     pub fn collect<T>(&self, items: impl Iterator<Item = T>) -> Result<Vec<T>, CmdError> {
         let mut all = Vec::new();

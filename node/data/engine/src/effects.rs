@@ -57,7 +57,7 @@ pub struct Effects {
     ready: KeyList,
     flushed: Vec<Option<u16>>,
     wanted_events: EventClass,
-    events: EventList,
+    pub(crate) events: EventList,
 }
 
 /// An argument of the current command that has already been written to the journal. See

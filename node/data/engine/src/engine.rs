@@ -71,6 +71,8 @@ pub struct Engine {
     pub(crate) evictable: Pool,
     /// Whether access tracking is suspended; see [`set_no_touch`](Self::set_no_touch).
     no_touch: bool,
+    /// Whether an earlier configuration compressed lists.
+    compressed_lists: bool,
     /// See [`set_ttl_margin`](Self::set_ttl_margin).
     ttl_margin_ms: u64,
     /// Whether commands are being executed by a script; see [`set_in_script`](Self::set_in_script).
@@ -119,6 +121,7 @@ impl Engine {
             codec,
             evictable: Pool::default(),
             no_touch: false,
+            compressed_lists: false,
             ttl_margin_ms: 0,
             in_script: false,
             shown: None,
@@ -160,7 +163,14 @@ impl Engine {
     /// Returns the configuration for modification. The fields that are fixed at construction must
     /// not be changed.
     pub fn config_mut(&mut self) -> &mut EngineConfig {
+        self.compressed_lists = self.may_have_compressed_lists();
         &mut self.config
+    }
+
+    /// Returns whether lists are or were compressed. Disabling compression leaves them as they are.
+    #[inline]
+    pub fn may_have_compressed_lists(&self) -> bool {
+        self.compressed_lists || self.config.limits.list_compress_depth > 0
     }
 
     /// Replaces the codec used by `DUMP` and `RESTORE`.

@@ -166,6 +166,11 @@ impl EventList {
         self.list.push((db, name, self.keys.len()));
     }
 
+    /// Returns the size of the events, without their hash fields.
+    pub(crate) fn bytes(&self) -> usize {
+        self.keys.len() + size_of_val(&self.list[..])
+    }
+
     /// Attaches hash fields to the most recent event.
     pub(crate) fn attach_fields(&mut self, fields: Vec<Box<[u8]>>) {
         self.fields.push((self.list.len() - 1, fields));

@@ -121,5 +121,5 @@ fn needs_memory(core: &Core, entry: &Entry) -> bool {
 fn decompresses(core: &Core, entry: &Entry) -> bool {
     matches!(entry.spec.group, Group::List)
         && entry.spec.flags.has(Flags::WRITE)
-        && core.engine.config().limits.list_compress_depth > 0
+        && core.engine.may_have_compressed_lists()
 }

@@ -505,7 +505,7 @@ fn every_kind_of_growth_stops_at_the_margin() {
 fn only_pops_from_compressed_lists_stop_at_the_margin() {
     for (depth, reply) in [("0", "$1\na\n"), ("1", "-OOM ")] {
         let mut t = Test::with(false, &[("list-compress-depth", depth)]);
-        ask(&mut t, "RPUSH k a b");
+        ask(&mut t, "RPUSH k a b\nCONFIG SET list-compress-depth 0");
         t.ex.core.host = Box::new(Overdrawn(AtomicU64::new(32)));
         assert!(ask(&mut t, "LPOP k").starts_with(reply), "{depth}");
         assert_eq!(ask(&mut t, "DEL k"), ":1\n");
@@ -532,6 +532,54 @@ fn subscriber_is_closed_within_the_command_that_uses_up_the_margin() {
     assert!(!is_closed(&t, subscriber));
     ask(&mut t, &format!("{script} 3000"));
     assert!(is_closed(&t, subscriber));
+}
+
+#[test]
+fn effects_that_repeat_a_long_name_are_checked_beforehand() {
+    let (mut t, long) = (Test::new(true), "n".repeat(200_000));
+    let list = |n: usize| Vec::from_iter((1..=n).map(|it| it.to_string())).join(" ");
+    ask(
+        &mut t,
+        &format!("SADD s{long} {}\nZUNIONSTORE z 1 s{long}", list(5000)),
+    );
+    for n in 1..=8 {
+        ask(
+            &mut t,
+            &format!("XADD x {n} f v\nXADD y {n} f v\nXGROUP CREATE x {n} 0"),
+        );
+        ask(&mut t, &format!("XREADGROUP GROUP {n} c STREAMS x >"));
+    }
+    ask(&mut t, &format!("RENAME x {long}\nXGROUP CREATE y g 0"));
+    ask(
+        &mut t,
+        &format!("XREADGROUP GROUP g {long} STREAMS y >\nXTRIM y MAXLEN 0"),
+    );
+    ask(&mut t, "CONFIG SET notify-keyspace-events Em");
+    ask(&mut t, "SUBSCRIBE __keyevent@0__:del");
+    t.ex.core.host = Box::new(Tight(4 * MIB));
+    for command in [
+        "SORT z LIMIT 0 20 GET @*",
+        "SPOP s@ 4999",
+        "SORT z STORE @",
+        "ZUNIONSTORE @ 1 z AGGREGATE COUNT",
+        "GEOSEARCHSTORE @ z FROMMEMBER 1 BYRADIUS 1 km",
+        "XNACK @ 8 FAIL IDS 5 1 2 3 4 5",
+        "XDELEX @ DELREF IDS 1 1",
+        "XACKDEL @ 1 DELREF IDS 1 1",
+        "XTRIM @ MAXLEN 0 DELREF",
+        "XADD @ DELREF MAXLEN 0 * f v",
+        "XCLAIM y g c 0 1 2 3 4 5",
+        "XREADGROUP GROUP g @ STREAMS y y y y 0 0 0 0",
+    ] {
+        let reply = ask(&mut t, &command.replace('@', &long));
+        assert!(reply.starts_with("-OOM"), "{command}: {reply:.80}");
+    }
+    assert_eq!(
+        ask(&mut t, &format!("XLEN {long}\nSCARD s{long}")),
+        ":8\n:5000\n"
+    );
+    let reply = ask(&mut t, "XAUTOCLAIM y g c 0 0");
+    assert!(reply.contains("1-0") && !reply.contains("8-0"), "{reply}");
 }
 
 #[test]

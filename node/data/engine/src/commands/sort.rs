@@ -120,26 +120,29 @@ impl<'a> Pattern<'a> {
         call: &mut Call<'_>,
         element: &'e [u8],
         key: &mut Vec<u8>,
-    ) -> Option<Elem<'e>> {
+    ) -> Result<Option<Elem<'e>>, CmdError> {
         let &Pattern::Key {
             prefix,
             suffix,
             field,
         } = self
         else {
-            return matches!(self, Pattern::Element).then_some(Elem::Str(element));
+            return Ok(matches!(self, Pattern::Element).then_some(Elem::Str(element)));
         };
+        // Each lookup may add a `keymiss` event to a list that doubles.
+        call.check_room(3 * call.fx.events.bytes())?;
         key.clear();
         for part in [prefix, element, suffix] {
             key.extend_from_slice(part);
         }
         let now = crate::types::hash_commands::fields_now(call);
-        match (engine.lookup_read(call, key)?, field) {
+        let value = engine.lookup_read(call, key);
+        Ok(value.and_then(|value| match (value, field) {
             (ValueRef::Str(StrRef::Int(v)), None) => Some(Elem::Int(v)),
             (ValueRef::Str(StrRef::Bytes(s)), None) => Some(Elem::Str(s)),
             (ValueRef::Hash(hash), Some(field)) => hash.get(field, now),
             _ => None,
-        }
+        }))
     }
 }
 
@@ -223,7 +226,7 @@ fn sorted(
     if !o.alpha {
         let mut scores = Vec::with_capacity(elements.len());
         for i in 0..elements.len() {
-            let weight = by.resolve(engine, call, elements.get(i), &mut key);
+            let weight = by.resolve(engine, call, elements.get(i), &mut key)?;
             scores.push(weight.map_or(Some(0.0), |it| number(call, it)).ok_or(
                 CmdError::Static("ERR One or more scores can't be converted into double"),
             )?);
@@ -233,7 +236,7 @@ fn sorted(
     let mut weights = Texts::default();
     if o.by.is_some() {
         for i in 0..elements.len() {
-            let weight = by.resolve(engine, call, elements.get(i), &mut key);
+            let weight = by.resolve(engine, call, elements.get(i), &mut key)?;
             weights.try_push(call, weight)?;
         }
     }
@@ -264,7 +267,7 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
             }
             for pattern in &o.get {
                 call.check_reply(reply_max)?;
-                match pattern.resolve(engine, call, element, &mut key) {
+                match pattern.resolve(engine, call, element, &mut key)? {
                     Some(value) => value.write_bulk(&mut call.reply),
                     None => call.reply_null(),
                 }
@@ -278,7 +281,7 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
     } else {
         for element in elements {
             for pattern in &o.get {
-                let value = pattern.resolve(engine, call, element, &mut key);
+                let value = pattern.resolve(engine, call, element, &mut key)?;
                 values.try_push(call, value)?;
             }
         }
@@ -295,7 +298,8 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
         let limits = engine.limits();
         let mut list = ListValue::new();
         let bytes: usize = output.iter().map(|value| value.len()).sum();
-        call.check_room(LOGGED_COPIES * (bytes + 8 * output.len()))?;
+        let key_bytes = call.effects_bytes(output.len() / RPUSH_BATCH, destination.len());
+        call.check_room(LOGGED_COPIES * (bytes + 8 * output.len()) + key_bytes)?;
         list.prepare(bytes, output.len(), &limits);
         for value in &output {
             list.push(End::Right, value, &limits);

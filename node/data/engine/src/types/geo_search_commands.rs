@@ -385,13 +385,9 @@ fn search(engine: &mut Engine, call: &mut Call<'_>, kind: Kind) -> CmdResult {
                     hit.score
                 }
             };
-            call.check_room(
-                LOGGED_COPIES
-                    * hits
-                        .iter()
-                        .map(|h| h.member.copy_bytes() + 32)
-                        .sum::<usize>(),
-            )?;
+            let bytes: usize = hits.iter().map(|h| h.member.copy_bytes() + 32).sum();
+            let key_bytes = call.effects_bytes(hits.len() / ZADD_BATCH, destination.len());
+            call.check_room(LOGGED_COPIES * bytes + key_bytes)?;
             let all: Vec<_> = hits.iter().map(|h| (h.member.to_vec(), score(h))).collect();
             store(engine, call, destination, &all, kind);
         }

@@ -31,6 +31,9 @@ pub enum End {
 
 const _: () = assert!(size_of::<Part<Node>>() == size_of::<Node>());
 
+/// Maximum number of nodes that one removal decompresses at each end, whatever the depth.
+const SETTLED_NODES_MAX: usize = 16;
+
 /// The large list encoding: a deque of nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Quicklist {
@@ -211,7 +214,7 @@ impl Quicklist {
         if depth == 0 {
             return;
         }
-        let moved = count.abs_diff(before);
+        let moved = count.abs_diff(before).min(SETTLED_NODES_MAX);
         let (left, right) = (depth.min(count), count.saturating_sub(depth));
         let borders = match count > before {
             true => [left..left + moved, right.saturating_sub(moved)..right],
@@ -225,6 +228,15 @@ impl Quicklist {
                 }
             }
         }
+    }
+
+    /// Returns the least distance of a compressed node from an end.
+    fn compressed_depth(&self) -> Option<usize> {
+        let nodes = self.nodes().enumerate();
+        let compressed = nodes.filter(|(_, node)| matches!(node, Node::Compressed(_)));
+        compressed
+            .map(|(i, _)| i.min(self.nodes.len() - 1 - i))
+            .min()
     }
 
     fn append_node(&mut self, node: Node, limits: &TypeLimits) {
@@ -447,10 +459,21 @@ impl ListValue {
     /// Keeps the elements for which `keeps(index, element)` is true, in the current encoding. Frees
     /// each old node before it reads the next, so that the list never exists twice.
     pub fn retain(&mut self, limits: &TypeLimits, keeps: impl Fn(usize, &[u8]) -> bool) {
+        let mut limits = *limits;
         let mut kept = match self {
             ListValue::Pack(_) => ListValue::new(),
-            ListValue::Quick(_) => ListValue::Quick(PackedBox::default()),
+            ListValue::Quick(old) => {
+                // The directive may have changed, and the list may only fit while it is compressed.
+                if let Some(depth) = old.compressed_depth()
+                    && !(1..=depth).contains(&limits.list_compress_depth)
+                {
+                    limits.list_compress_depth = depth.max(1);
+                }
+                old.depth = 0;
+                ListValue::Quick(PackedBox::default())
+            }
         };
+        let limits = &limits;
         let mut index = 0;
         while !self.is_empty() {
             let mut step = self.len();

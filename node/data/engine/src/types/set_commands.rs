@@ -256,7 +256,8 @@ fn spop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         None => set.random(call.rng).into_iter().collect(),
         Some(n) => sample(call, set, n)?,
     };
-    call.check_room(LOGGED_COPIES * copy_bytes(&picks))?;
+    let key_bytes = call.effects_bytes(picks.len() / SREM_BATCH, key.len());
+    call.check_room(LOGGED_COPIES * copy_bytes(&picks) + key_bytes)?;
     let popped: Vec<Box<[u8]>> = picks.iter().map(Elem::to_boxed).collect();
     match count {
         None => call.reply_bulk(popped.first().map_or(&b""[..], |m| m)),

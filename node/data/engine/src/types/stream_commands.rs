@@ -361,6 +361,9 @@ fn add_in_steps(
         }
     }
     let id = next_id(args.id, stream.entries.last_id, call.now_ms)?;
+    if let Some(references) = args.references {
+        call.check_room(references.name_bytes(call, &stream.groups, 1))?;
+    }
     stream.entries.append(id, pairs, limits);
     let text = id.text();
     if call.fx.enabled() {
@@ -396,6 +399,9 @@ fn xtrim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     };
+    if let Some(references) = args.references {
+        call.check_room(references.name_bytes(call, &stream.groups, 1))?;
+    }
     let (gone, threshold) = match args.references {
         Some(references) => (deletion::trim(call, stream, &trim, references), None),
         None => (

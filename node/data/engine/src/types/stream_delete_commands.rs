@@ -37,6 +37,19 @@ pub(super) enum References {
 }
 
 impl References {
+    /// Returns the memory for the names that the effects of deleting `ids` entries repeat.
+    pub fn name_bytes(self, call: &Call<'_>, groups: &StreamGroups, ids: usize) -> usize {
+        let key = call.arg(1);
+        let mut bytes = call.effects_bytes(ids / EFFECT_IDS_MAX, key.len());
+        if self == References::Delete {
+            for (name, group) in groups.iter() {
+                let effects = ids.min(group.pending().len()).div_ceil(EFFECT_IDS_MAX);
+                bytes += call.effects_bytes(effects, key.len() + name.len());
+            }
+        }
+        bytes
+    }
+
     pub fn parse(word: &[u8]) -> Option<References> {
         match () {
             () if word.eq_ignore_ascii_case(b"KEEPREF") => Some(References::Keep),
@@ -127,6 +140,7 @@ pub(super) fn xdelex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ids.iter().for_each(|_| call.reply_int(MISSING));
         return DONE;
     };
+    call.check_room(references.name_bytes(call, &stream.groups, ids.len()))?;
     let (ids, mut deleted) = (parse_ids(ids)?, Ids::new());
     for &id in &ids {
         if references == References::Acked && is_needed(&stream.groups, id) {
@@ -154,6 +168,8 @@ pub(super) fn xackdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ids.iter().for_each(|_| call.reply_int(MISSING));
         return DONE;
     };
+    let own_bytes = call.effects_bytes(ids.len() / EFFECT_IDS_MAX, call.arg(1).len() + name.len());
+    call.check_room(own_bytes + references.name_bytes(call, &stream.groups, ids.len()))?;
     let (mut acknowledged, mut deleted) = (Ids::new(), Ids::new());
     for id in parse_ids(ids)? {
         let group = stream.groups.get_mut(name);
@@ -252,6 +268,7 @@ fn select(
         }
         // The effects name each ID. A full node trims in several calls, which frees its memory.
         let bytes = others.len() * LOGGED_ID_BYTES + call.fx.bytes().len() - effects_before;
+        let bytes = bytes + references.name_bytes(call, groups, others.len() + node.live());
         if call.mode != crate::Mode::Apply && call.check_room(bytes).is_err() {
             break;
         }

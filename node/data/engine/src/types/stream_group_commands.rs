@@ -607,7 +607,13 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         .unwrap_or(ids.len());
     let ids = ids.get(..ids_len).unwrap_or_default();
     let claim = Claim::parse(call, 5 + ids_len)?;
-    call.check_room(ids_len.saturating_mul(delivery_bytes(call, [key, name, consumer])))?;
+    // The effect for a deleted entry names its previous owner.
+    let owned = ids
+        .iter()
+        .filter(|_| call.fx.enabled())
+        .filter_map(|id| group.pending().get(parse_strict(id).ok()?));
+    let owner_bytes = call.effects_bytes(1, owned.map(|it| group.owner(it).len()).sum());
+    call.check_room(ids_len * delivery_bytes(call, [key, name, consumer]) + owner_bytes)?;
     call.rewrite_as_nothing();
     let mut moved_on = claim.last_id > group.last_id;
     group.last_id = group.last_id.max(claim.last_id);
@@ -713,7 +719,7 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let (header, mut claimed, mut deleted) = (call.reply.len(), 0, Vec::new());
     count = deliverable(call, [key, name, consumer], count as usize) as i64;
-    let mut attempts = count.saturating_mul(ATTEMPTS);
+    let (mut attempts, mut owner_bytes) = (count.saturating_mul(ATTEMPTS), 0);
     let (mut pos, mut cursor) = (group.pending().lower_bound(start), entries.cursor());
     while attempts > 0
         && count > 0
@@ -723,6 +729,12 @@ fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         attempts -= 1;
         pos = group.pending().after(here);
         let Some(entry) = cursor.get(id) else {
+            // The effect names the previous owner, which `deliverable` has not counted.
+            owner_bytes += call.effects_bytes(1, group.owner(&pending).len());
+            if !deleted.is_empty() && call.check_room(owner_bytes).is_err() {
+                pos = Some(here);
+                break;
+            }
             propagate_claim(call, (key, name), group, &id.text(), &pending);
             group.acknowledge(id);
             // The removal has invalidated the position.

@@ -377,7 +377,10 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             },
         });
     }
-    let mut claim_bytes = 0;
+    // Each further stream may store the consumer's name, and delivers at least one entry.
+    let further = read.keys.len().saturating_sub(1);
+    let mut claim_bytes =
+        further * consumer.len() + call.effects_bytes(2 * further, name.len() + consumer.len());
     for key in read.keys {
         engine.touch_key(call, key);
         if read.min_idle_ms.is_some()

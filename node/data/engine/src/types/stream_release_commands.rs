@@ -108,6 +108,7 @@ fn release(
         return Err(no_group(key, name, ""));
     };
     let release = parsed?;
+    call.check_room(call.effects_bytes(release.ids.len(), 160 + key.len() + name.len()))?;
     let mut released = 0;
     for (id, text) in parse_ids(release.ids)?.into_iter().zip(release.ids) {
         let before = match group.pending().get(id) {

@@ -371,6 +371,8 @@ fn propagate_members(
         ));
     }
     let destination = call.arg(1);
+    let key_bytes = call.effects_bytes(result.len() / ZADD_MEMBERS_MAX, destination.len());
+    call.check_room(call.effects_bytes(1, result.member_bytes() + 16 * result.len()) + key_bytes)?;
     if engine.exists(call, destination) {
         call.rewrite(&[engine.config().server_del(), destination]);
     }

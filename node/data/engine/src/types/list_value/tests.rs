@@ -138,6 +138,23 @@ fn nodes_far_from_both_ends_are_compressed() {
 }
 
 #[test]
+fn removals_do_not_inflate_a_list_after_the_depth_changes() {
+    let limits = |list_compress_depth| TypeLimits {
+        list_compress_depth,
+        ..TypeLimits::default()
+    };
+    for depth in [0, 1000] {
+        let plain = (0..100).map(|_| Node::Plain([b'x'; 9000].into()));
+        let mut list = ListValue::from_nodes(plain, &limits(1));
+        list.retain(&limits(depth), |index, _| index > 0);
+        assert_eq!(nodes(&list), format!("-{}-", "c".repeat(97)));
+        list.push(End::Left, b"a", &limits(depth));
+        list.remove(0, 50);
+        assert!(nodes(&list).contains('c'));
+    }
+}
+
+#[test]
 fn searches_and_visits_match_a_vector() {
     let mut rng = Rng::new(21);
     // Some elements contain others, which a substring search cannot tell apart.
