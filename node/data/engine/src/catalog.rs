@@ -199,26 +199,21 @@ impl Catalog {
         Kind::ALL.into_iter().for_each(|kind| self.clear(kind));
     }
 
-    /// Removes the definitions of `databases`, and passes each to `then`, which may add others.
-    fn drain(&mut self, kind: Kind, databases: &[u16], then: impl Fn(&mut Texts, Scoped<'_>)) {
-        let is_used = |db: &u16| self.of(kind).with_prefix(db.to_be_bytes()).next().is_some();
-        if !databases.iter().any(is_used) {
-            return;
-        }
-        let texts = self.change(kind);
-        for entry in std::mem::take(texts).into_entries() {
-            match Scoped::parse(&entry.text).filter(|it| databases.contains(&it.db)) {
-                Some(removed) => then(texts, removed),
-                None => texts.insert(entry.name.clone(), entry.text.clone()),
-            }
-        }
+    /// Removes the first definition of database `db` and returns its text.
+    fn pop(&mut self, kind: Kind, db: u16) -> Option<Arc<[u8]>> {
+        let prefix = db.to_be_bytes();
+        let first = self.of(kind).texts.starting_at(&prefix).next();
+        let first = first.filter(|it| it.name.starts_with(&prefix))?;
+        let (name, text) = (first.name.clone(), first.text.clone());
+        self.remove(kind, &name);
+        Some(text)
     }
 
     /// Removes the definitions of database `db`, or of all databases if `db` is `None`.
     pub(crate) fn clear_database(&mut self, db: Option<u16>) {
         for kind in Kind::scoped() {
             match db {
-                Some(db) => self.drain(kind, &[db], |_, _| {}),
+                Some(db) => while self.pop(kind, db).is_some() {},
                 None => self.clear(kind),
             }
         }
@@ -226,11 +221,15 @@ impl Catalog {
 
     pub(crate) fn swap_databases(&mut self, a: u16, b: u16) {
         for kind in Kind::scoped() {
-            self.drain(kind, &[a, b], |texts, old| {
-                let db = if old.db == a { b } else { a };
-                let text = Scoped { db, ..old }.to_text();
-                texts.insert(Scoped::full_name(db, old.name).into(), text.into());
-            });
+            let taken = [a, b].map(|db| Vec::from_iter(std::iter::from_fn(|| self.pop(kind, db))));
+            for text in taken.into_iter().flatten() {
+                if let Some(old) = Scoped::parse(&text) {
+                    let db = if old.db == a { b } else { a };
+                    let name = Scoped::full_name(db, old.name);
+                    let moved = Scoped { db, ..old }.to_text();
+                    self.change(kind).insert(name.into(), moved.into());
+                }
+            }
         }
     }
 
