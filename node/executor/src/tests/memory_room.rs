@@ -726,7 +726,7 @@ fn libraries_that_do_not_fit_are_refused_unless_already_acknowledged() {
 
 #[test]
 fn search_commands_that_copy_stored_text_need_room() {
-    let (mut t, long) = (Test::new(false), "x".repeat(20_000));
+    let (mut t, long) = (Test::new(false), "x".repeat(100_000));
     let words: String = (0..20).map(|n| format!(" w{n}")).collect();
     ask(&mut t, "FT.CREATE i SCHEMA t TEXT");
     ask(&mut t, &format!("FT.SYNUPDATE i {long}{words}"));

@@ -14,7 +14,7 @@
 //! | `v` | | in a cluster: the [version](crate::shards::version) of the other definitions |
 
 use holdfast_engine::catalog::{Catalog, Kind, Scoped};
-use holdfast_engine::{Call, Engine};
+use holdfast_engine::{Call, CmdError, Engine, Mode};
 use holdfast_index::Schema;
 
 const INDEX: u8 = b'i';
@@ -202,6 +202,14 @@ impl<'a> Definitions<'a> {
         found.map(move |it| (&it.name[len..], it.body))
     }
 
+    /// Returns the memory needed to list all definitions and to encode them `copies` times.
+    pub fn copied_bytes(self, copies: usize) -> usize {
+        const LISTED_BYTES: usize = 128;
+        let all = self.list(&Name::all());
+        all.map(|(name, body)| LISTED_BYTES + copies * (name.len() + body.len() + 2))
+            .sum()
+    }
+
     /// Resolves an index name or alias to an index name. An index takes precedence over an alias.
     pub fn resolve(self, name: &[u8]) -> Option<Vec<u8>> {
         let index = match self.has(&Name::index(name)) {
@@ -209,6 +217,18 @@ impl<'a> Definitions<'a> {
             false => self.get(&Name::alias(name)),
         };
         index.map(<[u8]>::to_vec)
+    }
+}
+
+/// This much may be used briefly even if memory is short, so that a full node can remove, share and
+/// export definitions.
+pub(crate) const TRANSIENT_BYTES: usize = 8 << 20;
+
+/// Fails unless a command may use `bytes` until it ends. Replicated commands always may.
+pub(crate) fn check_transient(call: &Call<'_>, bytes: usize) -> Result<(), CmdError> {
+    match call.mode == Mode::Apply || bytes <= TRANSIENT_BYTES {
+        true => Ok(()),
+        false => call.check_room(bytes),
     }
 }
 

@@ -418,6 +418,11 @@ impl Live {
             // Documents remain that could not be indexed yet.
             return None;
         }
+        if next.is_none() && !crate::commands::indexes::can_remove(engine, self.db, name) {
+            // Clients wait for an expired index, so it lives for another period instead.
+            self.restart_unchecked_lifetime(u64::MAX);
+            return None;
+        }
         self.lifetime.as_mut()?.deleting.clone_from(&next);
         Some(match next {
             Some(key) => vec![b"UNLINK".to_vec(), key],

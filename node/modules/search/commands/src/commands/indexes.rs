@@ -7,7 +7,6 @@ use holdfast_engine::derived::Request;
 use holdfast_engine::rows::Row;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
 use holdfast_index::{DocId, Index, Schema};
-use holdfast_resp::UNCHECKED_BYTES;
 
 use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
@@ -206,7 +205,7 @@ fn names_of<'a>(definitions: Definitions<'a>, name: &'a [u8]) -> impl Iterator<I
 
 /// Returns the memory needed to delete a key or a definition. Its name is copied to a list, to an
 /// effect, to the log and to the links.
-fn deletion_bytes(name: &[u8]) -> usize {
+pub(super) fn deletion_bytes(name: &[u8]) -> usize {
     5 * (name.len() + 32)
 }
 
@@ -214,6 +213,12 @@ fn deletion_bytes(name: &[u8]) -> usize {
 fn removal_bytes(engine: &Engine, db: u16, name: &[u8]) -> usize {
     let names = names_of(Definitions::of(engine, db), name);
     names.map(|it| deletion_bytes(it.as_bytes())).sum()
+}
+
+/// Returns whether there is enough memory for [`remove`].
+pub(crate) fn can_remove(engine: &Engine, db: u16, name: &[u8]) -> bool {
+    let room = engine.derived_memory().room();
+    removal_bytes(engine, db, name) <= room.max(definitions::TRANSIENT_BYTES)
 }
 
 /// Removes an index with its aliases and synonyms.
@@ -227,8 +232,8 @@ pub(crate) fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
     State::with(engine, |_, _| {});
 }
 
-/// Returns the keys to delete when an index is dropped together with its documents, up to `limit`
-/// of them. The user must have access to all documents or, with a nonzero limit, to those returned.
+/// Returns the keys to delete when an index is dropped together with its documents, up to a batch
+/// of `limit`. The user must have access to all documents or, if it is nonzero, to those returned.
 pub(crate) fn documents_of(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -247,11 +252,9 @@ pub(crate) fn documents_of(
         let keys = view.index.docs(DocId(0)).map(|doc| view.index.key(doc));
         let served = keys.filter(|key| view.engine().serves(key));
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        for key in served.take(limit) {
+        for key in first_batch(served, limit) {
             bytes += deletion_bytes(key);
-            if call.mode != Mode::Apply {
-                call.check_room(bytes)?;
-            }
+            definitions::check_transient(call, bytes)?;
             keys.push(key.to_vec());
         }
         if limit == 0 || !keys.iter().all(|key| view.engine().user_may_use(key)) {
@@ -263,15 +266,26 @@ pub(crate) fn documents_of(
     })
 }
 
+/// Returns how much of a batch a document takes.
+pub(crate) fn batch_share(key: &[u8]) -> usize {
+    1 + key.len() / DROPPED_KEY_BYTES
+}
+
+/// Iterates over `keys` until they fill a batch of `size`.
+fn first_batch<'a>(
+    mut keys: impl Iterator<Item = &'a [u8]>,
+    mut size: usize,
+) -> impl Iterator<Item = &'a [u8]> {
+    std::iter::from_fn(move || {
+        let key = (size > 0).then(|| keys.next())??;
+        size = size.saturating_sub(batch_share(key));
+        Some(key)
+    })
+}
+
 /// Returns how many of the first documents fill a batch of `size`.
 fn batch_len(index: &Index, size: usize) -> usize {
-    let mut used = 0;
-    let fitting = index.docs(DocId(0)).take_while(|doc| {
-        let has_room = used < size;
-        used += 1 + index.key(*doc).len() / DROPPED_KEY_BYTES;
-        has_room
-    });
-    fitting.count()
+    first_batch(index.docs(DocId(0)).map(|doc| index.key(doc)), size).count()
 }
 
 /// If the command drops a large index with its documents and is certain to be permitted, returns
@@ -287,10 +301,9 @@ pub(crate) fn early_deletions(
     let name = Definitions::of(engine, db).resolve(name)?;
     let live = indexes.get(db, &name)?;
     let has_begun = now_ms < live.drop_batches.valid_until_ms;
-    let room = engine.derived_memory().room().max(UNCHECKED_BYTES);
     let (schema, may_use) = (live.index.schema(), |key: &[u8]| engine.user_may_use(key));
     let is_due = live.index.len() > batch_len(&live.index, 2 * DROPPED_BATCH)
-        && (has_begun || removal_bytes(engine, db, &name) <= room)
+        && (has_begun || can_remove(engine, db, &name))
         && !schema.skip_initial_scan
         && schema.prefixes.iter().all(|it| allows_prefix(it, may_use))
         && !live.is_behind(now_ms)
@@ -318,10 +331,8 @@ fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> 
         true => documents_of(engine, call, &name, usize::MAX)?,
         false => Vec::new(),
     };
-    if call.mode != Mode::Apply {
-        let key_bytes: usize = keys.iter().map(|it| deletion_bytes(it)).sum();
-        call.check_room(key_bytes + removal_bytes(engine, call.db, &name))?;
-    }
+    let key_bytes: usize = keys.iter().map(|it| deletion_bytes(it)).sum();
+    definitions::check_transient(call, key_bytes + removal_bytes(engine, call.db, &name))?;
     remove(engine, call, &name);
     for key in &keys {
         documents::delete(engine, call, key);

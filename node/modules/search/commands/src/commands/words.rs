@@ -4,7 +4,7 @@ use holdfast_engine::rows::Row;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
 use holdfast_index::Kind;
 
-use super::indexes::require_index;
+use super::indexes::{deletion_bytes, require_index};
 use super::{UNKNOWN, UNKNOWN_CAPITAL, named_index};
 use crate::definitions::{self, Definitions, Name};
 use crate::rows::{Class, READS_DOCUMENTS, Role, SEARCH};
@@ -23,8 +23,7 @@ fn add_all(engine: &mut Engine, call: &mut Call<'_>, names: impl Iterator<Item =
     added
 }
 
-/// Fails unless there is room to define or remove each argument under a name that repeats
-/// `prefix_len` bytes.
+/// Fails unless there is room to define each argument under a name that repeats `prefix_len` bytes.
 fn check_room(call: &Call<'_>, prefix_len: usize) -> Result<(), CmdError> {
     // A definition is held by the catalog, by its index, and by the log.
     const COPIES: usize = 8;
@@ -87,7 +86,7 @@ fn dictadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn dictdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    check_room(call, call.arg(1).len())?;
+    definitions::check_transient(call, call.argv.len() * deletion_bytes(call.arg(1)))?;
     let mut removed = 0;
     for word in &call.argv[2..] {
         let name = Name::word(call.arg(1), word);

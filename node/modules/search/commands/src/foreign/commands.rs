@@ -100,6 +100,7 @@ fn export(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     // A definition is parsed twice, and split into words.
     const COPIES: usize = 32;
     let (all, mut lines) = (Definitions::of(engine, call.db), Vec::new());
+    definitions::check_transient(call, all.copied_bytes(2))?;
     for (name, body) in all.list(&Name::indexes()) {
         call.check_room(COPIES * body.len())?;
         let unreadable = CmdError::Static("ERR An index has an unreadable definition");

@@ -20,6 +20,7 @@ use super::version::{Version, databases};
 use super::wire::Reader;
 use super::{info_has, replies};
 use crate::commands::indexes::DROPPED_BATCH;
+use crate::definitions::{Definitions, TRANSIENT_BYTES};
 use crate::query::profile::Profile;
 use crate::rows::{Class, deletes_documents};
 use crate::sliced::Merge;
@@ -85,10 +86,23 @@ fn entitled(pieces: &[ShardResponse]) -> impl Iterator<Item = &ShardResponse> {
     pieces.iter().filter(counts)
 }
 
+/// Returns how often a round copies its request: to a question and to a link for each shard.
+fn copies(at: &Progress<'_>) -> usize {
+    2 * at.shards.len() + 1
+}
+
+fn check_room(call: &Call<'_>, bytes: usize) -> Result<()> {
+    query::check_room(bytes, call.room().max(TRANSIENT_BYTES))
+}
+
 impl FanOut for Coordinator {
     fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, mut at: Progress<'_>) -> Next {
         if self.round.is_none() && self.merge.is_none() {
-            self.start(engine, call, &at);
+            let bytes: usize = self.argv.iter().map(|it| it.len() + size_of_val(it)).sum();
+            match check_room(call, copies(&at) * bytes) {
+                Ok(()) => self.start(engine, call, &at),
+                Err(error) => call.reply.error(error.as_bytes()),
+            }
         }
         while let Some(mut round) = self.round.take() {
             let result = match round.advance(&mut at) {
@@ -228,6 +242,13 @@ impl Coordinator {
             call.reply.error(&failed.body);
             return Ok(());
         }
+        // Once a change is made, its installation must not be refused.
+        if matches!(task, Task::Check) && self.command.is_some() {
+            check_room(
+                call,
+                Definitions::of(engine, call.db).copied_bytes(copies(at)),
+            )?;
+        }
         let mut bodies = pieces.iter().filter(|it| !it.body.is_empty());
         let change = Task::Change(self.newest, self.manner.random, self.emptied);
         match (task, self.command) {
@@ -258,7 +279,10 @@ impl Coordinator {
                 .filter(|it| !it.body.is_empty())
                 .max_by_key(|it| it.version)
             {
-                Some(piece) => self.ask(Task::Install(piece.body.clone(), false)),
+                Some(piece) => {
+                    check_room(call, copies(at) * piece.body.len())?;
+                    self.ask(Task::Install(piece.body.clone(), false));
+                }
                 None => self.ask_first(engine),
             },
             (Task::Install(_, false), Some(_)) => {

@@ -15,10 +15,13 @@ use super::messages::{Batch, Note, ShardResponse, SlotKeys, Task};
 use super::version::{self, History, Set, Version, digest};
 use super::wire::Writer;
 use crate::commands::{documents, indexes};
-use crate::definitions::{Definitions, Name};
+use crate::definitions::{Definitions, Name, check_transient};
 use crate::rows::{Class, DELETES_DOCUMENTS, READS_DOCUMENTS, SEARCH, deletes_documents};
 use crate::state::State;
 use crate::{aggregate, query, sliced};
+
+/// The copies of a [`Set`] that sending or receiving it takes.
+const SET_COPIES: usize = 4;
 
 /// An error that makes the coordinating node retry.
 const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
@@ -181,8 +184,11 @@ fn carry_out(
     let deletes = deletes_documents(&command.spec, call.argv);
     let is_sharing = command.spec.syscmd && call.arg_is(1, "SHARE");
     // A change sends all definitions to every shard, so each must have room before it starts.
-    if matches!(task, Task::Fetch(_)) || matches!(task, Task::Check) && !is_sharing {
-        version::check_room(engine, call)?;
+    if matches!(task, Task::Check) && !is_sharing {
+        check_transient(
+            call,
+            Definitions::of(engine, call.db).copied_bytes(2 * SET_COPIES),
+        )?;
     }
     match (task, class) {
         (Task::Read(dialect), Some(class)) if class != Class::Change => {
@@ -213,7 +219,11 @@ fn carry_out(
         }
         (Task::Fetch(version), _) if command.spec.syscmd => {
             Ok(match Version::of(engine, call.db) >= version {
-                true => Set::of(engine, call.db).to_bytes(),
+                true => {
+                    let bytes = Definitions::of(engine, call.db).copied_bytes(SET_COPIES);
+                    check_transient(call, bytes)?;
+                    Set::of(engine, call.db).to_bytes()
+                }
                 false => Vec::new(),
             })
         }
@@ -238,7 +248,8 @@ fn delete(
     let limit = batch.and_then(|it| usize::try_from(it.limit).ok());
     let keys = indexes::documents_of(engine, call, index, limit.unwrap_or(usize::MAX))?;
     let mut out = Writer::default();
-    if Some(keys.len()) == limit {
+    let used: usize = keys.iter().map(|it| indexes::batch_share(it)).sum();
+    if limit.is_some_and(|it| used >= it) {
         out.number(State::with(engine, |state, _| {
             let live = state.indexes.get(call.db, index);
             live.map_or(0, |it| it.index.len() as u64)

@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 
 use holdfast_aggregate::Result;
-use holdfast_engine::catalog::Kind;
 use holdfast_engine::sha1::{sha1, sha1_of_parts};
-use holdfast_engine::{Call, CmdError, Engine};
+use holdfast_engine::{Call, Engine};
 
 use super::wire::{Reader, Writer};
 use crate::definitions::{self, Definitions, Name};
@@ -75,14 +74,6 @@ fn shortened(hash: [u8; 20]) -> u64 {
 fn listed(engine: &Engine, db: u16) -> impl Iterator<Item = (&[u8], &[u8])> {
     let all = Definitions::of(engine, db).list(&Name::all());
     all.filter(|it| !Name::is_version(it.0))
-}
-
-/// Fails unless there is room to send or install a [`Set`] of the current size.
-pub(super) fn check_room(engine: &Engine, call: &Call<'_>) -> std::result::Result<(), CmdError> {
-    const COPIES: usize = 8;
-    const LISTED_BYTES: usize = 128;
-    let all = engine.catalog.of(Kind::Search);
-    call.check_room(COPIES * all.bytes() + LISTED_BYTES * all.len())
 }
 
 /// The version record stored in the catalog.
