@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use crate::chinese::begins_word;
 use crate::phonetic::sound;
-use crate::run::Run;
+use crate::run::{NO_MEMORY, Run, UNCHECKED_BYTES};
 use crate::words::{is_space, normalize, separator, separator_end};
 use crate::{Error, Index, Kind, Language, Query, Schema, Scratch, Search};
 
@@ -52,6 +52,9 @@ impl Index {
     /// Builds a highlighter for the terms that `query` matches.
     pub fn highlighter(&self, query: &Query, search: &Search<'_>) -> Result<Highlighter, Error> {
         let (mut words, mut stems) = (BTreeMap::new(), BTreeMap::new());
+        const ENTRY_BYTES: usize = 64;
+        let room = search.room.map_or(usize::MAX, |room| room() as usize);
+        let (room, mut bytes) = (room.max(UNCHECKED_BYTES), 0);
         if let Some(filter) = &query.filter {
             Run::new(self, search, &mut Scratch::default()).visit_tokens(
                 filter,
@@ -63,9 +66,16 @@ impl Index {
                     } else {
                         &mut words
                     };
-                    terms.insert(self.text.name(token).to_vec(), rarity);
+                    let name = self.text.name(token);
+                    bytes += ENTRY_BYTES + name.len();
+                    if bytes <= room {
+                        terms.insert(name.to_vec(), rarity);
+                    }
                 },
             )?;
+        }
+        if bytes > room {
+            return Err(Error::new(NO_MEMORY));
         }
         let language = search.language.unwrap_or(self.schema.language);
         Ok(Highlighter {

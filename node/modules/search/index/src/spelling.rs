@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::pattern::{self, LONGEST, Likeness, Shape, Speller};
 use crate::query::{Expr, Form};
+use crate::run::NO_MEMORY;
 use crate::schema::Mask;
 use crate::store::END;
 use crate::{Error, Index, Query};
@@ -28,24 +29,28 @@ pub struct Misspelled {
 impl Index {
     /// Returns the query words that occur in no document, each with suggestions within `distance`
     /// edits. Words in `include` may also be suggested, and words in `exclude` count as correct.
-    /// `timed_out` is polled regularly.
+    /// `timed_out` is polled regularly. The suggestions and their reply may take `room` bytes.
     pub fn spellcheck(
         &self,
         query: &Query,
         distance: usize,
         include: &[&[u8]],
         exclude: &[&[u8]],
+        mut room: usize,
         timed_out: &dyn Fn() -> bool,
     ) -> Result<Vec<Misspelled>, Error> {
         let mut handled = 0;
-        let mut poll = || {
+        let mut poll = |bytes: usize| -> Result<(), Error> {
+            room = room
+                .checked_sub(bytes)
+                .ok_or_else(|| Error::new(NO_MEMORY))?;
             handled += 1;
             match handled % POLL_WORDS == 1 && timed_out() {
                 true => Err(Error::new("Timeout limit was reached")),
                 false => Ok(()),
             }
         };
-        let mut lower = |word: &[u8]| poll().map(|()| self.schema.language.lower(word));
+        let mut lower = |word: &[u8]| poll(0).map(|()| self.schema.language.lower(word));
         let exclude: BTreeSet<_> = exclude
             .iter()
             .map(|word| lower(word))
@@ -87,14 +92,14 @@ impl Index {
     }
 
     /// Returns the suggestions for one word. `include` holds pairs of lowercase and original
-    /// spellings.
+    /// spellings. `poll` receives the memory that a step takes.
     fn suggest(
         &self,
         word: &[u8],
         fields: Mask,
         distance: usize,
         include: &[(Vec<u8>, &[u8])],
-        poll: &mut impl FnMut() -> Result<(), Error>,
+        poll: &mut impl FnMut(usize) -> Result<(), Error>,
     ) -> Result<Vec<(f64, Vec<u8>)>, Error> {
         let words = &self.text.words;
         let share = |id: u32| {
@@ -102,18 +107,21 @@ impl Index {
             let is_in_fields = postings.cursor().advance_in(0, fields) != END;
             is_in_fields.then(|| postings.len() as f64 / self.len() as f64)
         };
+        let size = |word: &[u8]| 128 + 4 * word.len();
         let mut found = BTreeMap::new();
         let edits = u8::try_from(distance).unwrap_or(u8::MAX);
         let mut speller = Speller::new(word, edits.into());
         for (lowered, written) in include {
-            poll()?;
+            poll(0)?;
             if matches!(speller.compare(lowered), Likeness::Similar) {
+                poll(size(written))?;
                 found.insert(*written, 0.0);
             }
         }
         pattern::search(words, Shape::Fuzzy(edits), word, |_, id: Option<u32>| {
-            found.extend(id.and_then(|id| Some((words.name(id), share(id)?))));
-            poll()
+            let entry = id.and_then(|id| Some((words.name(id), share(id)?)));
+            found.extend(entry);
+            poll(entry.map_or(0, |it| size(it.0)))
         })?;
         let mut suggestions: Vec<_> = found
             .into_iter()

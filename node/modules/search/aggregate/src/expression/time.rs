@@ -36,6 +36,7 @@ pub(super) fn timefmt(call: &mut Call<'_>) -> Result<Value> {
         write!(text, "{formatted}").ok()?;
         (!text.is_empty()).then_some(text)
     });
+    call.work.spend(text.as_ref().map_or(0, String::len))?;
     Ok(text.map_or(Value::Null, |it| Value::text(it.as_bytes())))
 }
 

@@ -261,6 +261,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         live.advance(engine, now_ms, &mut budget_us);
         live.uses += 1;
         let (schema, progress) = (live.index.schema(), live.progress(engine, now_ms));
+        call.check_room(schema.prefixes.len() * size_of::<Part<'_>>())?;
         let cursors = vec![
             ("global_total", Count(state.cursors.len() as u64)),
             ("index_capacity", Count(CURSORS_OF_INDEX_MAX as u64)),

@@ -80,7 +80,14 @@ fn misspelled(view: &View<'_>, call: &Call<'_>, request: Request) -> Result<Vec<
         .each_ref()
         .map(|it| Vec::from_iter(it.iter().map(Vec::as_slice)));
     let has_passed = || deadline.check().is_err();
-    let found = (view.index).spellcheck(&query, distance, &included, &excluded, &has_passed);
+    let found = (view.index).spellcheck(
+        &query,
+        distance,
+        &included,
+        &excluded,
+        view.room(),
+        &has_passed,
+    );
     found.map_err(|it| it.0)
 }
 

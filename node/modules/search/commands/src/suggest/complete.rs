@@ -47,22 +47,27 @@ pub(super) fn complete<'a>(
     top.take(order, drop)
 }
 
-/// Returns the candidate prefixes within one edit of `prefix`. The result is sorted, and no element
+/// Returns the stored prefixes within one edit of `prefix`. The result is sorted, and no element
 /// is a prefix of another.
-fn near(list: &Suggestions, prefix: &str) -> Vec<String> {
-    let mut all = vec![prefix.to_string()];
+fn near<'a>(list: &'a Suggestions, prefix: &str) -> Vec<&'a str> {
+    let stored = |wanted: &str| -> Option<&'a str> {
+        let entry = list.first(|it| it < wanted)?;
+        entry.folded.get(..wanted.len()).filter(|it| *it == wanted)
+    };
+    let mut all = Vec::from_iter(stored(prefix));
     for (at, letter) in prefix.char_indices() {
         let (head, tail) = (&prefix[..at], &prefix[at + letter.len_utf8()..]);
-        all.push(format!("{head}{tail}"));
+        all.extend(stored(&format!("{head}{tail}")));
         let mut next = list.first(|it| it <= head);
         while let Some(other) = next.and_then(|it| it.folded.strip_prefix(head)?.chars().next()) {
             let branch = format!("{head}{other}");
-            all.extend([format!("{branch}{tail}"), format!("{branch}{letter}{tail}")]);
+            all.extend(stored(&format!("{branch}{tail}")));
+            all.extend(stored(&format!("{branch}{letter}{tail}")));
             next = list.first(|it| *it < *branch || it.starts_with(&branch));
         }
     }
     all.sort_unstable();
-    all.dedup_by(|longer, shorter| longer.starts_with(&*shorter));
+    all.dedup_by(|longer, shorter| longer.starts_with(*shorter));
     all
 }
 

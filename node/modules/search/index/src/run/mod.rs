@@ -37,7 +37,8 @@ const SETS_SIZE: usize = 64 << 20;
 const SETS_SIZE_PER_DOC: usize = 128;
 
 /// Working memory up to this size is not checked against [`Search::room`].
-const UNCHECKED_BYTES: usize = 1 << 20;
+pub(crate) const UNCHECKED_BYTES: usize = 1 << 20;
+pub(crate) const NO_MEMORY: &str = "OOM The query needs more memory than the node has left";
 
 /// Limit on the total number of terms that a query expands to. Raised to `max_expansions` if that
 /// is larger.
@@ -225,7 +226,7 @@ impl<'a> Run<'a> {
                 .room
                 .is_some_and(|room| room() < 2 * size as u64)
         {
-            let error = Error::new("OOM The query needs more memory than the node has left");
+            let error = Error::new(NO_MEMORY);
             (self.failure, self.steps) = (Some(error), 0);
         }
         self.failure.is_none()

@@ -229,9 +229,25 @@ fn spelling() {
     let index = index("SCHEMA t TEXT", &[&["hello help"], &["hello"]]);
     let query = parse(&index, "helo hello wrld", b"").unwrap();
     let found = index
-        .spellcheck(&query, 1, &[b"halo", b"other"], &[b"WRLD"], &|| false)
+        .spellcheck(
+            &query,
+            1,
+            &[b"halo", b"other"],
+            &[b"WRLD"],
+            1 << 20,
+            &|| false,
+        )
         .unwrap();
-    assert!(index.spellcheck(&query, 1, &[], &[], &|| true).is_err());
+    assert!(
+        index
+            .spellcheck(&query, 1, &[], &[], 1 << 20, &|| true)
+            .is_err()
+    );
+    assert!(
+        index
+            .spellcheck(&query, 1, &[b"halo"], &[], 0, &|| false)
+            .is_err()
+    );
     assert_eq!(found.len(), 1);
     assert_eq!(
         found[0].suggestions,

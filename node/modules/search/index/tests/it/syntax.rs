@@ -168,7 +168,9 @@ fn no_query_panics() {
         };
         answered += usize::from(index.search(&query, &search, &mut scratch).is_ok());
         index.explain(&query, &search).unwrap();
-        index.spellcheck(&query, 2, &[], &[], &|| false).unwrap();
+        index
+            .spellcheck(&query, 2, &[], &[], usize::MAX, &|| false)
+            .unwrap();
         let summary = Summary {
             fragments: random.below(3),
             len: random.pick(&[0, 2, usize::MAX]),
