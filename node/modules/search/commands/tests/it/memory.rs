@@ -214,3 +214,22 @@ fn a_synonym_of_many_pieces_needs_room() {
     ROOM_MIB.set(2);
     assert!(node.run("FT.SEARCH i x").contains("OOM The query"));
 }
+
+#[test]
+fn a_full_node_expires_an_index_unless_its_synonyms_are_huge() {
+    for (group_len, stays) in [(20_000, false), (100_000, true)] {
+        let mut node = with_index("TEMPORARY 1 SCHEMA a TEXT");
+        let (group, words) = ("g".repeat(group_len), words(20).replace(',', " "));
+        node.run(&format!("FT.SYNUPDATE i {group} {words}last"));
+        settle(&mut node, PLENTY);
+        for room in [0, PLENTY] {
+            ROOM_MIB.set(room);
+            for _ in 0..5 {
+                node.now_ms += 1000;
+                while node.engine.active_expire_step(node.now_ms, 2, &mut node.fx) {}
+                assert!(!node.engine.derived_holds_write(0, None));
+            }
+            assert_eq!(node.run("FT._LIST") != "[]", stays && room == 0);
+        }
+    }
+}
