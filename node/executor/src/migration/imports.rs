@@ -29,7 +29,7 @@ const WINDOW_MS_MAX: u64 = 1000;
 const BULK_CHUNK_BYTES: usize = 4 << 10;
 const BULK_WORDS: usize = 256;
 /// A link's turn, and a log entry, end after this many imported arguments, which take a few
-/// milliseconds to execute.
+/// milliseconds to execute. A slower command counts as one argument per microsecond.
 const SLICE_WORDS: usize = 4096;
 /// Bulk data waits while this much is uncommitted. It fits into the log's cache, so that entries
 /// are not read back from disk to be replicated and applied.
@@ -353,6 +353,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     // Imported keys cannot be evicted, so enforce the memory limits here. Otherwise all members
     // would run out of memory together.
     let bytes = argv.iter().map(|it| it.len()).sum();
+    let mut words = argv.len();
     let result = if ex.upstream.is_being_replaced() {
         // The replica that is taking over has been given the final offset, so the replication
         // stream must not grow.
@@ -365,10 +366,11 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     } else if !memory::make_room_to_store(ex, conn, bytes) {
         Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
     } else if memory::headroom::admits_import(&ex.core, bytes) {
-        let before = ex.core.fx.len();
+        let (before, began_ns) = (ex.core.fx.len(), ex.core.observer.now_ns());
         let result = execute_import(ex, conn, argv);
+        words = words.max((ex.core.observer.now_ns().saturating_sub(began_ns) / 1000) as usize);
         ex.migrate.moved_bytes += ex.core.fx.len() - before;
-        ex.migrate.moved_words += argv.len();
+        ex.migrate.moved_words += words;
         result
     } else {
         Err("Ran out of memory (OOM): this node has reached the limit of its host".into())
@@ -386,7 +388,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     }
     let len = command_len(argv);
     import.executed += len;
-    import.turn_words += argv.len();
+    import.turn_words += words;
     ex.core.stats.slots_in += len;
 }
 

@@ -3,6 +3,9 @@
 //! While the job has a backlog, writers earn one byte for every two that the target executes. The
 //! other half of the link carries the keys and then drains the backlog. Waits are short, because
 //! they end with the target's next progress and not with the backlog.
+//!
+//! Short commands such as `ZUNIONSTORE` can take long to execute, so the final pause could time out
+//! on a small backlog. After the snapshot, writers therefore also wait while the target lags in time.
 
 use super::exec::{ExecEvent, ExecMigrations};
 use super::exports::end_export;
@@ -20,6 +23,8 @@ use std::sync::atomic::Ordering;
 const BURST_BYTES: usize = 4 << 20;
 /// The backlog that is tolerated afterwards, which is half of `Limits::pause_lag_bytes`.
 const FINAL_BYTES: usize = 128 << 10;
+/// The same as a time.
+const FINAL_MS: u64 = 500;
 /// Writers do not wait for a target that has made no progress for this long.
 const STALL_MS: u64 = 2000;
 /// A job with deferred effects fails after this many bytes of writes during a stall. Its limit on
@@ -43,11 +48,20 @@ pub(super) struct Throttle {
     progress_ms: Option<u64>,
     /// What writers have added during the current stall.
     stall_bytes: u64,
+    /// A position that the target has yet to reach, and when it was the end of the stream.
+    probe: Option<(u64, u64)>,
     is_closed: bool,
 }
 
 impl Throttle {
-    /// `is_full` means that writers must wait whatever their credit, because memory is short.
+    /// Returns whether the target is taking more than [`FINAL_MS`] for a small backlog.
+    fn is_late(&mut self, executed: u64, in_flight: u64, now_ms: u64) -> bool {
+        self.probe.take_if(|(position, _)| *position <= executed);
+        let (_, since_ms) = *self.probe.get_or_insert((executed + in_flight, now_ms));
+        in_flight <= BURST_BYTES as u64 && now_ms >= since_ms + FINAL_MS
+    }
+
+    /// `is_full` means that writers must wait whatever their credit.
     fn update(&mut self, sample: Sample, has_backlog: bool, is_full: bool, now_ms: u64) {
         let last = std::mem::replace(&mut self.last, sample);
         let (caused, executed) = (sample.caused - last.caused, sample.executed - last.executed);
@@ -93,11 +107,14 @@ pub(crate) fn throttle_exports(ex: &mut Executor) {
             executed: export.flow.executed.load(Ordering::Relaxed),
         };
         let (was_closed, throttle) = (export.throttle.is_closed, &mut export.throttle);
+        let now_ms = ex.core.now.mono_ms();
+        let is_late = export.snapshot.is_none()
+            && throttle.is_late(sample.executed, export.flow.in_flight(), now_ms);
         throttle.update(
             sample,
-            has_backlog,
-            deferred > room / 8,
-            ex.core.now.mono_ms(),
+            has_backlog || is_late,
+            is_late || deferred > room / 8,
+            now_ms,
         );
         if was_closed && !throttle.is_closed {
             ex.core.wake(Wait::Export);
@@ -161,6 +178,20 @@ pub(crate) fn waits_for_target(
 mod tests {
     use super::*;
     use holdfast_slot_migration::Limits;
+
+    #[test]
+    fn a_target_is_late_until_it_has_executed_a_slow_backlog() {
+        let mut throttle = Throttle::default();
+        let samples = [
+            (0, 0, 0),
+            (0, 90, 1000),
+            (10, 90, 1400),
+            (20, 90, 1500),
+            (90, 20, 4000),
+        ];
+        let late = samples.map(|(executed, left, ms)| throttle.is_late(executed, left, ms));
+        assert_eq!(late, [false, false, false, true, false]);
+    }
 
     #[test]
     fn a_backlog_drains_in_short_waits_under_writers_that_outpace_the_target() {
