@@ -42,9 +42,10 @@ const CONNECTIONS_MAX: usize = 4096;
 const COMMAND_MAX: usize = 64 << 10;
 /// Replies are written when they reach this size, and idle buffers shrink to it.
 const BUFFER_BYTES: usize = 1024;
-/// Approximate memory of a connection's task and TLS session.
-const TASK_BYTES: usize = 12 << 10;
-/// Every connection may hold this much more.
+/// Approximate memory of a connection's task, and of its TLS session.
+const TASK_BYTES: usize = 8 << 10;
+const TLS_BYTES: usize = 8 << 10;
+/// Every connection may hold this much in buffers and names.
 const OWN_BYTES: usize = 8 << 10;
 /// The memory that all connections share beyond that.
 const SHARED_BYTES: u64 = 2 << 20;
@@ -195,7 +196,7 @@ async fn accept(listener: TcpListener, shared: Shared, room: Arc<Semaphore>) {
                 };
                 let shared = shared.clone();
                 tokio::spawn(async move {
-                    let _charge = shared.buffers.charge(TASK_BYTES + OWN_BYTES);
+                    let _charge = shared.buffers.charge(TASK_BYTES);
                     if let Err(error) = shared.serve(stream).await {
                         tracing::debug!("'sentinel-port' client connection closed: {error}");
                     }
@@ -287,16 +288,21 @@ impl Shared {
         }
     }
 
-    /// Charges what a connection holds beyond [`OWN_BYTES`]. Fails if that has grown and does not fit.
+    /// Charges what a connection holds. Fails if it has grown beyond [`OWN_BYTES`] and does not fit.
     fn charge(
         &self,
         charges: &mut [Charge; 2],
         client: &Client,
         buffered: usize,
     ) -> io::Result<()> {
-        let bytes = (client.memory_bytes() + buffered).saturating_sub(OWN_BYTES);
-        let has_grown = bytes > charges[0].bytes();
-        *charges = [&self.excess, &self.buffers].map(|it| it.charge(bytes));
+        let bytes = client.memory_bytes() + buffered;
+        let excess = bytes.saturating_sub(OWN_BYTES);
+        let has_grown = excess > charges[0].bytes();
+        charges[0].set(&self.excess, excess);
+        charges[1].set(
+            &self.buffers,
+            bytes + TLS_BYTES * usize::from(client.way().reach.tls),
+        );
         match has_grown && self.excess.get() > SHARED_BYTES {
             true => Err(io::ErrorKind::OutOfMemory.into()),
             false => Ok(()),

@@ -183,7 +183,7 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     ex.memory.index_allowance.refresh(&ex.core.engine);
     // Free already deleted data before evicting anything.
     let excess = free_deleted(ex, reserved + storing, FREE_FIRST);
-    let begun = ex.core.used_memory();
+    let (begun, superseded) = (ex.core.used_memory(), ex.core.engine.superseded_bytes());
     let mut freed = 0;
     let mut room = false;
     let mut found = true;
@@ -217,9 +217,10 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     if freed > 0 {
         (ex.memory.index_allowance).refresh(&ex.core.engine);
         (ex.memory.index_allowance).on_eviction(&ex.core.engine, ex.core.now.mono_ms());
+        let kept = ex.core.engine.superseded_bytes().saturating_sub(superseded) as u64;
         ex.memory.note_eviction(
             &ex.core,
-            (ex.core.used_memory() + freed) as i64 - begun as i64,
+            (ex.core.used_memory() + freed) as i64 - (begun + kept) as i64,
         );
     }
     if !found {

@@ -51,7 +51,11 @@ impl Engine {
         fx: &mut Effects,
         allocated: impl Fn() -> u64,
     ) -> Option<u64> {
-        let used = |engine: &Engine| allocated() + engine.entry_bytes() as u64;
+        // A copy for a paused task is not data.
+        let used = |engine: &Engine| {
+            (allocated() + engine.entry_bytes() as u64)
+                .saturating_sub(engine.retained.bytes() as u64)
+        };
         if self.garbage.evicted.is_some() {
             let before = used(self);
             self.free_evicted(FREE_PER_EVICTION);
