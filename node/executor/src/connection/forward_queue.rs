@@ -248,7 +248,9 @@ impl ForwardQueue {
             .map(|it| it.bytes.len().saturating_sub(it.start));
         let shared = self.command_bytes.saturating_sub(stored.sum());
         let parts = (self.parts.as_ref()).map_or(0, |it| it.complete_bytes + it.current.capacity());
-        lanes + shared + parts + self.order.capacity() * size_of::<Awaited>()
+        let kept = self.withheld.as_ref().map_or(0, |it| it.reply.capacity())
+            + self.split.as_ref().map_or(0, |it| it.reply.capacity());
+        lanes + shared + parts + kept + self.order.capacity() * size_of::<Awaited>()
     }
 
     /// Returns the existing lane in which a command belongs.

@@ -96,11 +96,12 @@ pub(crate) fn merge_replies(
             out.extend_from_slice(&replies[at.unwrap_or(0)]);
         }
         Merge::AllFlags => {
-            let shards: Vec<Vec<Reply>> = parsed.map(elements).collect();
-            let len = shards.iter().map(Vec::len).min().unwrap_or(0);
-            write::array(out, len);
-            for at in 0..len {
-                write::int(out, shards.iter().all(|it| number(&it[at]) == 1).into());
+            // The replies differ only in their digits.
+            let start = out.len();
+            out.extend_from_slice(&replies[0]);
+            for reply in &replies[1..] {
+                let bytes = out[start..].iter_mut().zip(reply);
+                bytes.for_each(|(all, one)| *all = *one.min(all));
             }
         }
         Merge::Info => {
@@ -133,13 +134,6 @@ fn number(reply: &Reply) -> i64 {
 
 fn bytes(reply: &Reply) -> &[u8] {
     reply.as_bytes().unwrap_or_default()
-}
-
-fn elements(reply: Reply) -> Vec<Reply> {
-    match reply {
-        Reply::Array(elements) => elements,
-        _ => Vec::new(),
-    }
 }
 
 /// Splits an encoded array, set or map into its length and its elements.

@@ -18,13 +18,15 @@ use crate::forwarding::relay::wait_for_answers;
 use crate::forwarding::split::parts::forward_parts;
 use crate::scripts::sha_of;
 use crate::table::{Entry, Run};
-use holdfast_engine::Flags;
 use holdfast_engine::policy::Merge;
+use holdfast_engine::{CmdError, Flags};
 use holdfast_ids::SLOTS;
-use holdfast_resp::parse_i64;
+use holdfast_resp::{Memory, UNCHECKED_BYTES, parse_i64};
 
 /// The number of entries that `SLOWLOG GET` and `ACL LOG` return by default.
 const LOG_ENTRIES: i64 = 10;
+/// Approximate memory of an argument in a part, without its bytes.
+const ARGUMENT_BYTES: usize = 64;
 const SLOTS_MOVED: &str = "TRYAGAIN Slots moved during the command, so it may have missed keys";
 
 pub(crate) fn forward_to_shards(
@@ -50,6 +52,11 @@ pub(crate) fn forward_to_shards(
             return;
         }
     };
+    // Each shard's part is copied to its list of arguments, its lane and its link.
+    let part_bytes: usize = argv.iter().map(|it| 4 * it.len() + ARGUMENT_BYTES).sum();
+    if slots.len() * part_bytes > ex.core.host.room().max(UNCHECKED_BYTES) {
+        return ex.reject(id, entry, CmdError::NO_MEMORY_TEXT);
+    }
     let mut owned: OwnedArgv = keep_argv(&ex.core.engine, argv);
     let mut range = ScanRange::default();
     match (merge, ex.core.shard.routing.as_deref()) {
@@ -134,7 +141,9 @@ fn must_forward(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) ->
     let withheld = queue.and_then(|it| it.withheld.take());
     if has_failed || ex.forwarding.proxy().is_some_and(|it| it.moves == moves) {
         let reply = withheld.map(|it| it.reply).unwrap_or_default();
-        ex.core.out(id).extend_from_slice(&reply);
+        if reply.len() <= UNCHECKED_BYTES || ex.core.make_output_room(id, reply.len()) {
+            ex.core.out(id).extend_from_slice(&reply);
+        }
     } else if entry.spec.flags.has(Flags::WRITE) {
         ex.reject(id, entry, SLOTS_MOVED);
     } else {

@@ -70,6 +70,19 @@ fn simultaneous_large_reads_through_a_proxy_all_succeed() {
 }
 
 #[test]
+fn a_proxy_refuses_a_command_whose_copies_for_all_shards_do_not_fit() {
+    let mut cluster = Cluster::steady();
+    let (_, witness) = cluster.add_durable_shards(2);
+    let proxy = Proxy::start(&cluster, witness, "");
+    cap(proxy.pid());
+    cluster.wait("the limit to apply", |_| {
+        let reply = send(&mut proxy.client(), &["SCRIPT EXISTS < PAGE >"], 1200);
+        reply.expect("a reply").contains("OOM")
+    });
+    assert_eq!(proxy.client().ask("DBSIZE"), "0");
+}
+
+#[test]
 fn dropping_many_subscriptions_at_once_stops_no_node() {
     let (mut cluster, node) = durable();
     let [mut admin, mut subscriber] = [(); 2].map(|()| cluster.client(node));
