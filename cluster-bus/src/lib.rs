@@ -28,6 +28,6 @@ pub use conf::{ConfError, ConfNode, NodesConf};
 #[cfg(madsim)]
 pub use injected::inject;
 pub use node::NO_OWNER;
-pub use upgrade::UpgradeStage;
+pub use upgrade::{UpgradeStage, UpgradeStages};
 pub use view::{LinkView, NodeView, Reach};
 pub use wire::Membership;

@@ -1,9 +1,12 @@
 //! How far a durable node is in an upgrade, as it announces on the bus.
 
+/// A node's stages in the upgrade to release 1.0, and in the one from it.
+pub type UpgradeStages = [UpgradeStage; 2];
+
 /// The discriminant is the value on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum UpgradeStage {
-    /// The node runs a release without a rollback period.
+    /// The node runs a release from before this upgrade.
     #[default]
     Old = 0,
     /// The node started with an empty directory, and has neither founded nor joined a system.

@@ -5,7 +5,7 @@ use super::{Bus, Ix, flags};
 use crate::api::{Action, CommittedShard, Now};
 use crate::conf::{OpenSlots, open_slots};
 use crate::node::Node;
-use crate::upgrade::UpgradeStage;
+use crate::upgrade::UpgradeStages;
 use crate::wire::encode_owned;
 use holdfast_ids::{NodeId, SETTLED, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
@@ -428,8 +428,8 @@ impl Bus {
         (node.heard && is_known).then(|| node.is_of_quorum())
     }
 
-    /// Announces this node's stage of an upgrade.
-    pub fn set_upgrade_stage(&mut self, stage: UpgradeStage) {
+    /// Announces this node's stage of each upgrade.
+    pub fn set_upgrade_stage(&mut self, stage: UpgradeStages) {
         if let Some(info) = &mut self.table.node_mut(self.me).holdfast {
             self.todo.broadcast |= std::mem::replace(&mut info.upgrade, stage) != stage;
         }
@@ -437,7 +437,7 @@ impl Bus {
 
     /// Returns the stage of each other node that may be durable, or `None` for a node that has not
     /// announced it since this node started.
-    pub fn upgrade_stages(&self) -> impl Iterator<Item = (NodeId, Option<UpgradeStage>)> {
+    pub fn upgrade_stages(&self) -> impl Iterator<Item = (NodeId, Option<UpgradeStages>)> {
         let others = self.table.iter().filter(|(ix, node)| {
             *ix != self.me && !node.has(flags::HANDSHAKE) && !self.has_no_log(&node.id)
         });

@@ -16,7 +16,7 @@
 
 use super::{DropReason, owned};
 use crate::claim::SlotClaim;
-use crate::upgrade::UpgradeStage;
+use crate::upgrade::{UpgradeStage, UpgradeStages};
 use holdfast_ids::{ID_TEXT_LEN, NodeId, SLOTS, ShardId, SlotEpoch};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
@@ -31,7 +31,7 @@ const CLIENT_PORT: u16 = 6;
 const CLIENT_TLS_PORT: u16 = 7;
 const AVAILABILITY_ZONE: u16 = 8;
 /// One byte of flags (`WITNESS_BIT` and the following constants), seven bytes of
-/// [`Extensions::line`], two bytes of the Sentinel port and one of the [`UpgradeStage`]. Trailing
+/// [`Extensions::line`], two bytes of the Sentinel port and two of [`UpgradeStages`]. Trailing
 /// fields are zero if they are omitted.
 const HOLDFAST_INFO: u16 = 0x4846;
 
@@ -77,7 +77,7 @@ pub struct HoldfastInfo {
     pub followed: bool,
     /// `sentinel-port`; 0 if none.
     pub sentinel_port: u16,
-    pub upgrade: UpgradeStage,
+    pub upgrade: UpgradeStages,
 }
 
 /// All extensions of one message. An absent string is represented as empty.
@@ -237,7 +237,8 @@ impl Extensions {
                     followed: bits[0] & FOLLOWED_BIT != 0,
                     // Earlier releases omit this field.
                     sentinel_port: data.get(8..).and_then(|it| port_of(it).ok()).unwrap_or(0),
-                    upgrade: UpgradeStage::of_byte(data.get(10).copied().unwrap_or(0)),
+                    upgrade: [10, 11]
+                        .map(|at| UpgradeStage::of_byte(data.get(at).copied().unwrap_or(0))),
                 });
             }
             SLOT_CLAIMS => {
@@ -304,9 +305,9 @@ impl Extensions {
                 | (u8::from(info.followed) * FOLLOWED_BIT);
             let told = (u64::from(bits) << 56) | (self.line & LINE_MAX);
             let mut told = told.to_be_bytes().to_vec();
-            if info.sentinel_port != 0 || info.upgrade != UpgradeStage::Old {
+            if info.sentinel_port != 0 || info.upgrade != UpgradeStages::default() {
                 told.extend_from_slice(&info.sentinel_port.to_be_bytes());
-                told.push(info.upgrade as u8);
+                told.extend(info.upgrade.map(|it| it as u8));
             }
             put(HOLDFAST_INFO, &told);
         }

@@ -222,7 +222,10 @@ fn every_extension_round_trips() {
             removed: true,
             followed: true,
             sentinel_port: 26379,
-            upgrade: holdfast_cluster_bus::UpgradeStage::Finalized,
+            upgrade: [
+                holdfast_cluster_bus::UpgradeStage::Finalized,
+                holdfast_cluster_bus::UpgradeStage::Reversible,
+            ],
         }),
         line: (1 << 56) - 2,
         claims: vec![SlotClaim {

@@ -138,7 +138,8 @@ impl Reports {
             files: self.files.clone(),
             queries_disk: self.queries_disk.clone(),
             reads_config: self.reads_config.clone(),
-            config: (!env.finalized.get()).then(|| Arc::new(env.config.clone())),
+            config: (!env.finalized.is_complete())
+                .then(|| (Arc::new(env.config.clone()), env.finalized.reaches_1_0())),
             dir: match env.settings.quorum {
                 true => env.settings.raft_dir.clone(),
                 false => env.config.dir(),
@@ -162,8 +163,8 @@ pub(crate) struct Reporter {
     files: Arc<dyn SyncFiles>,
     queries_disk: Arc<Mutex<()>>,
     reads_config: Arc<Mutex<()>>,
-    /// The configuration, while a rollback is possible.
-    config: Option<Arc<Config>>,
+    /// The configuration, while a rollback is possible, and whether that leads to release 1.0.
+    config: Option<(Arc<Config>, bool)>,
     dir: PathBuf,
 }
 
@@ -191,7 +192,9 @@ impl Reporter {
         spawn(async move {
             let disk = disk.await.unwrap_or_default();
             let edits = match config {
-                Some(it) => query_disk(reads_config, move || Ok(rollback_edits(&it))).await,
+                Some((it, is_1_0)) => {
+                    query_disk(reads_config, move || Ok(rollback_edits(&it, is_1_0))).await
+                }
                 None => None,
             };
             if let Ok(Some(read)) = executor.run_now(CheckPasswords()).await {
@@ -270,15 +273,19 @@ async fn query_disk<T: Send + 'static>(
 }
 
 /// Returns the edits that a rollback needs, in the files that a restart would read.
-fn rollback_edits(running: &Config) -> Vec<String> {
+fn rollback_edits(running: &Config, is_1_0: bool) -> Vec<String> {
     // Reading a pipe again would block.
     let read = |path: &Path| match path.metadata()?.is_file() {
         true => std::fs::read(path),
         false => Ok(Vec::new()),
     };
+    let edits = |config: &Config| match is_1_0 {
+        true => config.edits_for_1_0(read),
+        false => config.rollback_edits(read),
+    };
     match config::reread(running) {
-        None => running.rollback_edits(read),
-        Some(Ok(saved)) => saved.rollback_edits(read),
+        None => edits(running),
+        Some(Ok(saved)) => edits(&saved),
         Some(Err(error)) => {
             let file = error.file.unwrap_or_else(|| "command line".into());
             // The reason for rejecting a line may quote a password.

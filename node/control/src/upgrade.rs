@@ -1,6 +1,6 @@
 //! Decides when a durable node starts to use formats that the previous release cannot read.
 //!
-//! Each node saves its [`UpgradeStage`] in `raft/upgrade`, and announces it on the bus. An upgraded
+//! Each node saves its [`UpgradeStage`] for each of [`STEPS`], and announces it. An upgraded
 //! node stays reversible until `HOLDFAST FINALIZE` or `upgrade-finalize-seconds`, and the others
 //! follow it. An empty node takes the stage of the system that it joins, so that replacing a disk
 //! or adding a shard does not prevent a rollback.
@@ -9,12 +9,11 @@ use crate::bus::BusNode;
 use crate::membership::id_files;
 use crate::reply::reply;
 use crate::settings::{Env, Settings};
-use holdfast_cluster_bus::Bus;
 use holdfast_cluster_bus::UpgradeStage::{self, Finalized, Installed, New, Old, Reversible};
+use holdfast_cluster_bus::{Bus, UpgradeStages};
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_ids::{NodeId, SLOTS};
 use holdfast_raft_log::Group;
-use holdfast_raft_log::disk::Disk;
 use holdfast_shard::entry::Level;
 use std::io;
 use std::path::PathBuf;
@@ -22,6 +21,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
+/// The levels that need a finalization, and the files with their stages. Each has its own, because
+/// release 1.0 must find its stage unchanged after a rollback.
+const STEPS: [(Level, &str); 2] = [
+    (Level::FINALIZED, "upgrade"),
+    (Level::SETTINGS, "upgrade-11"),
+];
 /// How each stage is written in the file.
 const NAMES: [(UpgradeStage, &str); 4] = [
     (New, "new"),
@@ -32,11 +37,20 @@ const NAMES: [(UpgradeStage, &str); 4] = [
 /// The delay after a failure to save the stage.
 const RETRY: Duration = Duration::from_secs(10);
 /// How long a new cluster waits for a further node if all slots have an owner, and if not. See
-/// [`Upgrade::founding_time`].
+/// [`Step::founding_time`].
 const COMPLETE_DELAY: Duration = Duration::from_secs(1);
 const PARTIAL_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) struct Upgrade {
+    steps: [Step; STEPS.len()],
+    /// The clients that wait for the reply to `HOLDFAST FINALIZE`.
+    requests: Vec<DeferredToken>,
+}
+
+/// The upgrade to one level.
+struct Step {
+    /// The index in [`STEPS`].
+    index: usize,
     stage: UpgradeStage,
     /// The start of this process, or when it was last new or knew a node of an earlier release. The
     /// timer does not use the wall clock, which may be wrong.
@@ -46,80 +60,95 @@ pub(crate) struct Upgrade {
     failed_at: Option<Instant>,
     /// The number of nodes that a new node with slots knows, and since when.
     met: Option<(usize, Instant)>,
-    /// The clients that wait for the reply to `HOLDFAST FINALIZE`.
-    requests: Vec<DeferredToken>,
 }
 
 impl Upgrade {
     /// Returns the state of a plain node, which has no rollback period.
     pub fn new() -> Upgrade {
-        Upgrade {
+        let step = |index| Step {
+            index,
             stage: Installed,
             since: Instant::now(),
             due: None,
             failed_at: None,
             met: None,
+        };
+        Upgrade {
+            steps: std::array::from_fn(step),
             requests: Vec::new(),
         }
     }
 
-    /// Reads a durable node's stage. `is_empty` is whether the node has never run. Returns whether
-    /// the stage is final.
-    pub async fn restore(
-        &mut self,
-        disk: &dyn Disk,
-        settings: &Settings,
-        is_empty: bool,
-    ) -> io::Result<bool> {
-        // A damaged file counts as missing. The node then follows its peers again.
-        let saved = id_files::read::<String>(disk, &file(settings)).await;
-        let saved = saved.ok().flatten();
-        let saved = NAMES.iter().find(|it| Some(it.1) == saved.as_deref());
-        self.stage = match saved {
-            _ if settings.format_level < Level::NEWEST => Old,
-            Some((stage, _)) if !is_empty => *stage,
-            None if !is_empty => Reversible,
-            _ => {
-                let stage = if settings.has_bus { New } else { Installed };
-                save(disk, settings, stage).await?;
-                stage
-            }
-        };
-        Ok(self.stage.is_final())
+    /// Reads a durable node's stages. `is_empty` is whether the node has never run.
+    pub async fn restore(&mut self, env: &Env, is_empty: bool) -> io::Result<()> {
+        for step in &mut self.steps {
+            step.restore(env, is_empty).await?;
+        }
+        self.allow_formats(env);
+        Ok(())
     }
 
-    pub fn stage(&self) -> UpgradeStage {
-        self.stage
+    fn allow_formats(&self, env: &Env) {
+        for step in self.steps.iter().take_while(|it| it.stage.is_final()) {
+            env.finalized.raise(STEPS[step.index].0);
+        }
+    }
+
+    pub fn stage(&self) -> UpgradeStages {
+        self.steps.each_ref().map(|it| it.stage)
     }
 
     pub fn request(&mut self, token: DeferredToken) {
         self.requests.push(token);
     }
 
-    /// Returns when `upgrade-finalize-seconds` ends the rollback period.
+    /// Returns when `upgrade-finalize-seconds` ends a rollback period.
     pub fn timer_end(&self, env: &Env) -> Option<Instant> {
-        let delay = Duration::from_secs(env.config.size("upgrade-finalize-seconds") as u64);
-        (self.stage == Reversible && !delay.is_zero()).then(|| self.since + delay)
+        self.steps.iter().filter_map(|it| it.timer_end(env)).min()
     }
 
-    /// Waits until the timer expires.
+    /// Waits until a timer expires.
     pub async fn expiry(&self) {
-        match self.due {
+        match self.steps.iter().filter_map(|it| it.due).min() {
             Some(due) => sleep_until(due).await,
             None => std::future::pending().await,
         }
     }
-}
 
-fn file(settings: &Settings) -> PathBuf {
-    settings.raft_dir.join("upgrade")
-}
-
-async fn save(disk: &dyn Disk, settings: &Settings, stage: UpgradeStage) -> io::Result<()> {
-    let name = NAMES.iter().find(|it| it.0 == stage);
-    let name = name.expect("the stage of a current release").1;
-    disk.create_dir_all(&settings.raft_dir).await?;
-    holdfast_raft_log::disk::replace(disk, &file(settings), format!("{name}\n").into()).await
+    /// Moves to the next stages if their conditions hold, and answers `HOLDFAST FINALIZE`.
+    pub async fn advance(&mut self, env: &Env, group: Option<&Group>, node: Option<&mut BusNode>) {
+        let (before, mut refusal) = (self.stage(), None);
+        // The newest step comes first, so that a refused request finalizes nothing.
+        for step in self
+            .steps
+            .iter_mut()
+            .rev()
+            .filter(|it| !it.stage.is_final())
+        {
+            let is_requested = !self.requests.is_empty() && refusal.is_none();
+            let bus = node.as_deref().map(|it| &it.bus);
+            let result = match step.stage {
+                Old => Err("this node runs an earlier release".into()),
+                _ => step.try_next_stage(env, group, bus, is_requested).await,
+            };
+            refusal = refusal.or(result.err());
+        }
+        self.allow_formats(env);
+        if let Some(node) = node.filter(|_| env.settings.quorum) {
+            node.bus.set_upgrade_stage(self.stage());
+            // The bus closes before the reply.
+            if before[0] == Reversible && env.finalized.reaches_1_0() {
+                node.review_access();
+            }
+        }
+        for token in std::mem::take(&mut self.requests) {
+            let text = match &refusal {
+                None => "+OK\r\n".into(),
+                Some(why) => format!("-ERR Cannot finalize the upgrade: {why}\r\n"),
+            };
+            reply(&env.executor, token, text.into_bytes());
+        }
+    }
 }
 
 /// Returns a node's next stage. `peers` are the stages of the other durable nodes, where known.
@@ -145,32 +174,39 @@ fn next_stage(
     }
 }
 
-impl Upgrade {
-    /// Moves to the next stage if its conditions hold, and answers `HOLDFAST FINALIZE`.
-    pub async fn advance(&mut self, env: &Env, group: Option<&Group>, node: Option<&mut BusNode>) {
-        let before = self.stage;
-        let mut refusal = "this node runs an earlier release".to_owned();
-        if matches!(self.stage, New | Reversible) {
-            refusal = self
-                .try_next_stage(env, group, node.as_deref().map(|it| &it.bus))
-                .await
-                .err()
-                .unwrap_or_default();
-        }
-        if let Some(node) = node.filter(|_| env.settings.quorum) {
-            node.bus.set_upgrade_stage(self.stage);
-            // The bus closes before the reply.
-            if before == Reversible && self.stage.is_final() {
-                node.review_access();
+impl Step {
+    fn file(&self, settings: &Settings) -> PathBuf {
+        settings.raft_dir.join(STEPS[self.index].1)
+    }
+
+    async fn restore(&mut self, env: &Env, is_empty: bool) -> io::Result<()> {
+        // A damaged file counts as missing. The node then follows its peers again.
+        let saved = id_files::read::<String>(&*env.disk, &self.file(&env.settings)).await;
+        let saved = saved.ok().flatten();
+        let saved = NAMES.iter().find(|it| Some(it.1) == saved.as_deref());
+        self.stage = match saved {
+            _ if env.settings.format_level < STEPS[self.index].0 => Old,
+            Some((stage, _)) if !is_empty => *stage,
+            None if !is_empty => Reversible,
+            _ => {
+                let stage = if env.settings.has_bus { New } else { Installed };
+                self.save(env, stage).await?;
+                stage
             }
-        }
-        for token in std::mem::take(&mut self.requests) {
-            let text = match self.stage.is_final() {
-                true => "+OK\r\n".into(),
-                false => format!("-ERR Cannot finalize the upgrade: {refusal}\r\n"),
-            };
-            reply(&env.executor, token, text.into_bytes());
-        }
+        };
+        Ok(())
+    }
+
+    async fn save(&self, env: &Env, stage: UpgradeStage) -> io::Result<()> {
+        let name = NAMES.iter().find(|it| it.0 == stage);
+        let line = format!("{}\n", name.expect("the stage of a current release").1);
+        env.disk.create_dir_all(&env.settings.raft_dir).await?;
+        holdfast_raft_log::disk::replace(&*env.disk, &self.file(&env.settings), line.into()).await
+    }
+
+    fn timer_end(&self, env: &Env) -> Option<Instant> {
+        let delay = Duration::from_secs(env.config.size("upgrade-finalize-seconds") as u64);
+        (self.stage == Reversible && !delay.is_zero()).then(|| self.since + delay)
     }
 
     /// Returns when a new node with slots has met all nodes that it can expect. Tools assign slots
@@ -197,9 +233,13 @@ impl Upgrade {
         env: &Env,
         group: Option<&Group>,
         bus: Option<&Bus>,
+        is_requested: bool,
     ) -> Result<(), String> {
-        let (ids, peers): (Vec<NodeId>, Vec<_>) =
-            bus.into_iter().flat_map(|it| it.upgrade_stages()).unzip();
+        let (ids, peers): (Vec<NodeId>, Vec<_>) = bus
+            .into_iter()
+            .flat_map(|it| it.upgrade_stages())
+            .map(|(id, stages)| (id, stages.map(|it| it[self.index])))
+            .unzip();
         let now = Instant::now();
         let is_joined = || group.is_some_and(|it| it.member_names().len() > 1);
         // A new node's shard must serve slots. A node of a durable server has them all while it is
@@ -217,7 +257,6 @@ impl Upgrade {
             self.since = now;
         }
         let end = self.timer_end(env);
-        let is_requested = !self.requests.is_empty();
         let is_due = is_requested || end.is_some_and(|end| end <= now);
         let next = next_stage(self.stage, &peers, has_slots, is_due);
         let retry = self.failed_at.map(|at| at + RETRY);
@@ -225,18 +264,21 @@ impl Upgrade {
         if next != self.stage && (is_requested || retry.is_none_or(|at| at <= now)) {
             // The stage is saved first, so that a crash cannot leave new formats on a node that
             // reports that it can be rolled back.
-            if let Err(error) = save(&*env.disk, &env.settings, next).await {
-                let error = format!("{}: {error}", file(&env.settings).display());
+            if let Err(error) = self.save(env, next).await {
+                let error = format!("{}: {error}", self.file(&env.settings).display());
                 warn!("Cannot save the stage of the upgrade: {error}");
                 (self.failed_at, self.due) = (Some(now), Some(now + RETRY));
                 return Err(error);
             }
             (self.stage, self.due) = (next, None);
             if next == Finalized {
-                info!("The upgrade is finalized, and can no longer be rolled back");
+                let level = STEPS[self.index].0;
+                info!(
+                    "The upgrade is finalized, and can no longer be rolled back below level {level}"
+                );
             }
             if next.is_final() {
-                env.finalized.set();
+                return Ok(());
             }
         }
         let find = |stage| ids.iter().zip(&peers).find(|it| *it.1 == stage);

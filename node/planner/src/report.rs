@@ -29,6 +29,8 @@ pub struct NodeReport {
     /// Whether the node uses formats that prevent a rollback to the previous release. `None` if its
     /// release has no rollback period.
     pub is_finalized: Option<bool>,
+    /// The newest log format level of the node's release, or 0 up to release 1.0.
+    pub format_level: u32,
     /// The time left of `upgrade-finalize-seconds`, if that timer runs.
     pub finalizes_in_seconds: Option<u64>,
     /// The edits without which the previous release would reject or misread the node's files.
@@ -289,6 +291,12 @@ impl LogReport {
 }
 
 impl NodeReport {
+    /// Returns `is_finalized`, or `None` if the node's release lacks `format_level`.
+    pub fn has_finalized(&self, format_level: u32) -> Option<bool> {
+        self.is_finalized
+            .filter(|_| self.format_level >= format_level)
+    }
+
     /// Returns whether the node is known to evict keys when it reaches `maxmemory`.
     pub fn is_cache(&self) -> bool {
         let policy = self.settings.get("maxmemory-policy");

@@ -72,13 +72,13 @@ impl Level {
     pub const REDIS_8: Level = Level(8);
     /// Entries and snapshots hold the replies of forwarded commands ([`crate::receipts`]).
     pub const RECEIPTS: Level = Level(9);
-    /// The upgrade is [finalized](crate::finalized). This level adds no entry kinds. Raising the
-    /// log to it keeps out the previous release, which cannot read the node's other formats.
+    /// The upgrade to release 1.0 is [finalized](crate::finalized). This level adds no entry kinds.
+    /// It keeps out earlier releases, which cannot read the node's other formats.
     pub const FINALIZED: Level = Level(10);
-    /// The newest level that the previous release supports.
-    pub const PREVIOUS: Level = Level::RECEIPTS;
+    /// The upgrade from release 1.0 is finalized, so the log may order users and settings.
+    pub const SETTINGS: Level = Level(11);
     /// The newest level that this version supports.
-    pub const NEWEST: Level = Level::FINALIZED;
+    pub const NEWEST: Level = Level::SETTINGS;
 }
 
 impl std::fmt::Display for Level {

@@ -1,30 +1,47 @@
-//! Whether this node may use formats that the previous release cannot read.
+//! Which formats this node may use without preventing a rollback that it still promises.
 
+use crate::entry::Level;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A flag that the control plane sets once, when an upgrade is finalized or a new installation is
-/// founded. Until then, everything that the node stores or sends must be readable by the previous
-/// release, so that the upgrade can be rolled back. Clones share the flag.
+/// The format level up to which upgrades are finalized. Everything that the node stores or sends
+/// must be readable by the release of that level. The control plane raises it when an upgrade is
+/// finalized or a new installation is founded. Clones share the level.
 #[derive(Clone, Debug)]
-pub struct Finalized(Arc<AtomicBool>);
+pub struct Finalized(Arc<AtomicU32>);
 
 impl Finalized {
-    pub fn new(is_set: bool) -> Finalized {
-        Finalized(Arc::new(AtomicBool::new(is_set)))
+    /// Starts at the newest level, or at the last one that needed no finalization.
+    pub fn new(is_complete: bool) -> Finalized {
+        let level = if is_complete {
+            Level::NEWEST
+        } else {
+            Level::RECEIPTS
+        };
+        Finalized(Arc::new(AtomicU32::new(level.0)))
     }
 
-    pub fn get(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+    pub fn level(&self) -> Level {
+        Level(self.0.load(Ordering::Relaxed))
     }
 
-    pub fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
+    /// Returns whether the formats of release 1.0 may be used.
+    pub fn reaches_1_0(&self) -> bool {
+        self.level() >= Level::FINALIZED
+    }
+
+    /// Returns whether all formats of this release may be used.
+    pub fn is_complete(&self) -> bool {
+        self.level() >= Level::NEWEST
+    }
+
+    pub fn raise(&self, level: Level) {
+        self.0.fetch_max(level.0, Ordering::Relaxed);
     }
 }
 
 impl Default for Finalized {
-    /// Returns a set flag. Plain nodes and proxies have no rollback period.
+    /// Plain nodes and proxies have no rollback period.
     fn default() -> Finalized {
         Finalized::new(true)
     }

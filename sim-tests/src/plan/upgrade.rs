@@ -30,8 +30,8 @@ impl Plan {
 
     pub(super) fn draw_upgrade(&mut self, rng: &mut Rng) {
         let (share, released): (f64, &[u32]) = match self.subject {
-            Subject::Node => (0.4, &[1, 1, 6, 7, 9, 9]),
-            Subject::Server => (0.2, &[7, 9, 9]),
+            Subject::Node => (0.4, &[1, 1, 6, 7, 9, 10]),
+            Subject::Server => (0.2, &[7, 9, 10]),
             _ => return,
         };
         // A lost member is never upgraded, and would prevent finalization.
@@ -41,7 +41,7 @@ impl Plan {
             return;
         }
         let (from, nodes) = (Level(*rng.pick(released)), self.nodes());
-        let (rolls_back, is_reversible) = (rng.chance(0.6), from == Level::PREVIOUS);
+        let (rolls_back, is_reversible) = (rng.chance(0.6), from >= Level::RECEIPTS);
         // An older release can return only while a member of each shard still runs it. The last
         // machine is a member of all shards.
         let first = if rolls_back && !is_reversible {

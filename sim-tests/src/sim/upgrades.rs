@@ -146,7 +146,12 @@ async fn watch(world: World, layout: Layout, machine: usize, may_finalize: Arc<A
                 ));
             }
         }
-        if level > Level::PREVIOUS && !may_finalize.load(Relaxed) {
+        let from = world
+            .plan
+            .upgrade
+            .as_ref()
+            .map_or(Level::NEWEST, |it| it.from);
+        if level > from.max(Level::RECEIPTS) && !may_finalize.load(Relaxed) {
             return world.problem(format!(
                 "n{machine} uses format level {level} before finalization"
             ));

@@ -63,6 +63,37 @@ fn edit_of_file(contents: Contents, file: &[u8]) -> Option<String> {
 }
 
 impl Config {
+    /// Like [`Config::rollback_edits`], for release 1.0, which only lacks some directives.
+    pub fn edits_for_1_0(&self, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Vec<String> {
+        let lacking = |text: &[u8]| {
+            let first = text.trim_ascii().split(u8::is_ascii_whitespace).next()?;
+            let mut names = MARKED
+                .iter()
+                .filter(|it| **it != "upgrade-finalize-seconds");
+            names
+                .find(|it| first.eq_ignore_ascii_case(it.as_bytes()))
+                .copied()
+        };
+        let in_files = self.loaded_files.iter().filter_map(|path| {
+            let Ok(file) = read(path) else {
+                return Some(format!("{}: make it readable", path.display()));
+            };
+            let text = plain_text(&file).unwrap_or_default();
+            let line = 1 + text
+                .split(|it| *it == b'\n')
+                .position(|it| lacking(it).is_some())?;
+            Some(format!(
+                "{}: prepend '{MARK}' on line {line}",
+                path.display()
+            ))
+        });
+        let names =
+            (self.command_line.iter()).filter_map(|it| lacking(it.strip_prefix("--")?.as_bytes()));
+        in_files
+            .chain(names.map(|it| format!("command line: remove '{it}'")))
+            .collect()
+    }
+
     /// Returns the edits that the command line and the files need before a rollback, at most one
     /// per file. `read` returns a file's current contents.
     pub fn rollback_edits(&self, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Vec<String> {

@@ -108,9 +108,7 @@ impl Control {
         };
         if settings.quorum {
             let is_empty = files.named.is_none();
-            if control.upgrade.restore(&**disk, settings, is_empty).await? {
-                finalized.set();
-            }
+            control.upgrade.restore(&control.env, is_empty).await?;
             let shared = ShareFinalized(finalized.clone());
             executor.begin_now(shared).await.map(drop)?;
         } else {

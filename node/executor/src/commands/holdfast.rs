@@ -62,7 +62,7 @@ fn nodes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         "ERR A proxy needs 'durability quorum' with 'durable-nodes' or 'cluster-enabled yes'"
     } else if mode.is_durable_server() && is_forming {
         "LOADING This node knows no primary yet"
-    } else if is_restricted && !ex.core.finalized.get() {
+    } else if is_restricted && !ex.core.finalized.reaches_1_0() {
         "LOADING A proxy without '+psync' must wait until the upgrade is finalized. Run \
          'holdfast upgrade finalize'"
     } else if is_restricted && !vouchers::can_issue(&ex.core, &ex.access) {
@@ -75,7 +75,7 @@ fn nodes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn finalize(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    match ex.core.finalized.get() {
+    match ex.core.finalized.is_complete() {
         true => write::ok(ex.core.out(id)),
         false => ex.core.defer(id, argv),
     }

@@ -69,7 +69,7 @@ impl Default for Group {
             lease: None,
             followed: None,
             commits: 0,
-            oldest_level: holdfast_shard::entry::Level::PREVIOUS.0,
+            oldest_level: holdfast_shard::entry::Level::RECEIPTS.0,
             confirmations: 0,
             other_heard: None,
         })))

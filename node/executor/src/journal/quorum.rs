@@ -207,7 +207,7 @@ impl QuorumJournal {
         self
     }
 
-    /// Keeps the log readable by the previous release until `finalized` is set.
+    /// Keeps the log at or below the level of `finalized`.
     pub fn reversible_until(mut self, finalized: Finalized) -> QuorumJournal {
         self.finalized = finalized;
         self
@@ -262,10 +262,7 @@ impl QuorumJournal {
             return self.replica.knows();
         }
         let in_force = self.replica.level();
-        let newest = match self.finalized.get() {
-            true => self.replica.knows(),
-            false => self.replica.knows().min(Level::PREVIOUS),
-        };
+        let newest = self.replica.knows().min(self.finalized.level());
         let group = self.group.get();
         group.map_or(in_force, |group| Level(group.level(in_force.0, newest.0)))
     }

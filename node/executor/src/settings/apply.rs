@@ -58,7 +58,7 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
     let is_far_behind = old.is_far_behind(&map);
     shared.state.map.receive(map.clone());
     // Earlier releases send the forgotten revocations again with every map.
-    if ex.core.finalized.get() || old.floor() != map.floor() {
+    if ex.core.finalized.reaches_1_0() || old.floor() != map.floor() {
         shared.warn_of_missed_revocations(&old, &map);
     }
     let new = &shared.state.map;
@@ -125,7 +125,8 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
 /// Registers this node's key, admits the other nodes' keys, and hands the state to the control
 /// thread. A system without passwords or changes needs no keys, and keeps an empty map.
 pub(super) fn publish_settings(ex: &mut Executor) {
-    ex.shared_settings.compact_settings(ex.core.finalized.get());
+    ex.shared_settings
+        .compact_settings(ex.core.finalized.reaches_1_0());
     let superseded = ex.shared_settings.changed_parts();
     let reads = Reads::for_record(ex);
     let reads_files = reads.config && !superseded.is_empty();

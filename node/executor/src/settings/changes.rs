@@ -190,7 +190,7 @@ fn check_room(ex: &mut Executor, argv: &[&[u8]]) -> Result<(), String> {
     // The deletions among the early changes are never forgotten.
     let early = Sizes::default().bytes(&state.early, true)
         + state.early.keys().map(Vec::len).sum::<usize>();
-    let shared = sizes.bytes(&state.map, ex.core.finalized.get());
+    let shared = sizes.bytes(&state.map, ex.core.finalized.reaches_1_0());
     match crate::acl::replicates_settings(ex) && shared + early + added > MAP_BYTES_MAX {
         true => Err(format!(
             "ERR Replicated users and settings are limited to {MAP_BYTES_MAX} bytes"
@@ -293,7 +293,7 @@ pub(super) fn share_user(ex: &mut Executor, name: &[u8], change: UserChange) {
         shared.revoked_at.insert(key, at_ms);
     }
     let map = &mut shared.state.map;
-    let interval = map.checkpoint_interval(ex.core.finalized.get());
+    let interval = map.checkpoint_interval(ex.core.finalized.reaches_1_0());
     map.add_checkpoint(name, shared.writer, interval);
     if exists {
         (ex.access.users).set_deletions(name, shared.state.map.deletions(name));

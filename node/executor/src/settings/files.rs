@@ -339,7 +339,7 @@ impl SharedSettings {
     ) {
         let (own, previous) = (&self.state.files, &mut self.state.previous_files);
         previous.retain(|key| !is_recorded(key));
-        if core.finalized.get() {
+        if core.finalized.reaches_1_0() {
             return;
         }
         let keys = own.keys().chain(values.keys()).filter(|it| is_recorded(it));

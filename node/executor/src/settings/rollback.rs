@@ -18,7 +18,7 @@ pub(super) fn check_reversible(core: &Core, rules: &[u8]) -> Result<(), String> 
             ));
         }
     }
-    match new_command_in(rules).filter(|_| !core.finalized.get()) {
+    match new_command_in(rules).filter(|_| !core.finalized.reaches_1_0()) {
         Some(name) => Err(format!(
             "ACL rules cannot name '{name}' until this node has joined and any upgrade is \
              finalized, because the previous release rejects them"

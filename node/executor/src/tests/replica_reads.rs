@@ -206,7 +206,7 @@ fn an_unconfirmed_read_is_counted_or_fails() {
 #[test]
 fn reads_wait_while_an_earlier_release_tries_to_join_a_finalized_shard() {
     let mut shard = Shard::new(&[("replica-serve-stale-data", "no")]);
-    shard.groups[REPLICA].play().oldest_level = Level::PREVIOUS.0;
+    shard.groups[REPLICA].play().oldest_level = Level::RECEIPTS.0;
     shard.wait(200);
     shard.write("SET k v\n");
     assert_eq!(shard.ask("EXISTS k\n"), "");
@@ -216,8 +216,8 @@ fn reads_wait_while_an_earlier_release_tries_to_join_a_finalized_shard() {
 
 #[test]
 fn reads_do_not_wait_while_a_member_runs_an_earlier_release() {
-    let mut shard = Shard::at_level(Level::PREVIOUS, &[("replica-serve-stale-data", "no")]);
-    shard.groups[REPLICA].play().oldest_level = Level::PREVIOUS.0;
+    let mut shard = Shard::at_level(Level::RECEIPTS, &[("replica-serve-stale-data", "no")]);
+    shard.groups[REPLICA].play().oldest_level = Level::RECEIPTS.0;
     shard.wait(200);
     shard.write("SET k v\n");
     assert_eq!(

@@ -155,7 +155,10 @@ pub(super) fn check_release(
     anchor: &str,
     ours: &NodeReport,
 ) -> Result<(), String> {
-    match ours.me.is_durable && ours.is_finalized == Some(true) && report.is_finalized.is_none() {
+    match ours.me.is_durable
+        && ours.is_finalized == Some(true)
+        && report.has_finalized(ours.format_level).is_none()
+    {
         true => Err(format!(
             "{name} runs an earlier release, which cannot read the formats that {anchor} uses. \
              Upgrade {name}"

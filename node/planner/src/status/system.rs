@@ -192,7 +192,15 @@ fn electable(view: &View<'_>) -> Option<Problem> {
 }
 
 fn upgrade(view: &View<'_>) -> Option<Problem> {
-    let in_state = |state| list_members(view, |it| it.me.is_durable && it.is_finalized == state);
+    let levels = members(view)
+        .filter(|it| it.1.me.is_durable)
+        .map(|it| it.1.format_level);
+    let level = levels.max()?;
+    let in_state = |state| {
+        list_members(view, |it| {
+            it.me.is_durable && it.has_finalized(level) == state
+        })
+    };
     let [pending, old, done] = [Some(false), None, Some(true)].map(in_state);
     let edits = list(members(view).flat_map(|(node, report)| {
         let edits = report.rollback_edits.iter().flatten();

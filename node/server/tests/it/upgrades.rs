@@ -21,7 +21,7 @@ const PREVIOUS: &str = "debug-format-level 9";
 /// The log level that `INFO durability` reports once all members run the newest version.
 const UPGRADED_LEVEL: &str = "9";
 /// The log level of a new installation, and after an upgrade is finalized.
-const NEWEST_LEVEL: &str = "10";
+const NEWEST_LEVEL: &str = "11";
 /// A value size that exceeds the entry size limit of level 1.
 const LARGE: usize = 40 << 20;
 
@@ -254,6 +254,37 @@ fn a_cluster_is_created_from_nodes_of_both_releases() {
     cluster.replicate(old, new);
     cluster.wait_voters(&[new], 2);
     wait_for_level(&mut cluster, &[new, old], UPGRADED_LEVEL);
+}
+
+#[test]
+fn an_upgrade_from_1_0_has_its_own_finalization() {
+    const RELEASE_1_0: &str = "debug-format-level 10";
+    let mut cluster = Cluster::new().common(RELEASE_1_0);
+    let nodes @ [a, b, _] = cluster.add_durable_server();
+    wait_for_level(&mut cluster, &[a, b], "10");
+    for node in nodes {
+        expect(
+            &mut cluster,
+            "upgrade finalize -y",
+            a,
+            1,
+            "runs an earlier release",
+        );
+        restart_with(&mut cluster, node, NEWEST);
+    }
+    expect(&mut cluster, "status", a, 0, "can be rolled back");
+    let path = cluster.node_dir(b).with_extension("conf");
+    let file = std::fs::read_to_string(&path).unwrap();
+    let lines = "upgrade-finalize-seconds 0\nraft-compare-copies no";
+    std::fs::write(&path, format!("{lines}\n{file}")).unwrap();
+    expect(&mut cluster, "status", b, 0, "'#holdfast: ' on line 2");
+    for version in [RELEASE_1_0, NEWEST] {
+        restart_with(&mut cluster, b, version);
+        cluster.wait_complete(3);
+        wait_for_level(&mut cluster, &[a, b], "10");
+    }
+    expect(&mut cluster, "upgrade finalize -y", a, 0, "inalized");
+    wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
 }
 
 #[test]

@@ -55,8 +55,11 @@ fn finalize((mut observer, seed, matches): (Observer, String, ArgMatches)) -> Re
 /// each node that prevents it.
 fn pending(cluster: &Cluster) -> Result<Vec<&Node>, String> {
     let (mut pending, mut obstacles) = (Vec::new(), Vec::new());
+    let durable = cluster.nodes.values().filter(|it| it.peer.is_durable);
+    let levels = durable.filter_map(|it| Some(it.report.as_ref()?.format_level));
+    let level = levels.max().unwrap_or(0);
     for node in cluster.nodes.values() {
-        match node.report.as_ref().map(|it| it.is_finalized) {
+        match node.report.as_ref().map(|it| it.has_finalized(level)) {
             None if cluster.is_server() && cluster.shards_of(node.id()).next().is_none() => {}
             None => {
                 let silence = cluster.silence(&node.name);

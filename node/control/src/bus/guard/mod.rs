@@ -204,7 +204,7 @@ impl Guard {
         };
         let mut facts = Facts {
             now_ms: 0,
-            is_finalized: self.node.finalized.get(),
+            is_finalized: self.node.finalized.reaches_1_0(),
             has_password,
             is_in_service: self.is_new() && self.has_other_members(),
             nodes: Default::default(),

@@ -41,7 +41,7 @@ impl Guard {
                 Ok(Ok(_)) => "another node has its address".into(),
                 // The node has been rolled back.
                 Ok(Err(NodeFailure::Unsupported))
-                    if !self.node.finalized.get() && !self.is_closed() =>
+                    if !self.node.finalized.reaches_1_0() && !self.is_closed() =>
                 {
                     return Ok(None);
                 }

@@ -66,7 +66,7 @@ impl ProxyLogin {
         };
         let user = access.users.get(self.user);
         user.is_some_and(|it| it.accepts(&self.password) && Trust::of(core, it) == Some(trust))
-            && (trust == Trust::Full || core.finalized.get())
+            && (trust == Trust::Full || core.finalized.reaches_1_0())
     }
 
     /// Returns the users as which a restricted proxy may act.

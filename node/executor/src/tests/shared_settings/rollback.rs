@@ -160,7 +160,7 @@ fn rules_name_a_new_command_only_after_finalization() {
         std::fs::write(&node.file, "user ops +holdfast|finalize").unwrap();
         assert!(node.change(command).starts_with("-ERR ACL rules cannot"));
         assert!(node.t.ex.access.users.find(b"ops").is_none());
-        node.t.ex.core.finalized.set();
+        node.t.ex.core.finalized = Finalized::default();
         assert_eq!(node.change(command), "+OK\r\n");
     }
 }
@@ -168,7 +168,7 @@ fn rules_name_a_new_command_only_after_finalization() {
 #[test]
 fn rules_never_name_a_command_that_release_1_0_lacks() {
     let mut node = Node::start("--aclfile", "", "");
-    node.t.ex.core.finalized.set();
+    node.t.ex.core.finalized = Finalized::default();
     std::fs::write(&node.file, "user ops +holdfast|resync").unwrap();
     for command in [
         "ACL SETUSER ops +@all -holdfast|resync",

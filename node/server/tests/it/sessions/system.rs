@@ -4,7 +4,7 @@ use super::generator::{DATABASES, USER};
 use crate::exactly_once::LONG_TIMEOUT;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::upgrades::release::Release::{self, Current, Previous};
-use crate::upgrades::release::has_final_formats;
+use crate::upgrades::release::has_level_10;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Failover {
@@ -35,7 +35,10 @@ pub struct System {
 }
 
 fn new_cluster() -> Cluster {
+    // A system with newer formats would not admit the previous release.
+    let level = if has_level_10() { 10 } else { 0 };
     Cluster::new()
+        .common(&format!("debug-format-level {level}"))
         .common(LONG_TIMEOUT)
         // A stalled node should not cause an election.
         .common("raft-election-timeout 4000")
@@ -81,7 +84,7 @@ impl System {
         system.settle();
         system.add_proxy(Current, "proxy");
         system.add_proxy(Current, "proxy --replica-reads");
-        if has_final_formats() {
+        if has_level_10() {
             let [_, replica] = system.shards[0];
             system.previous = Some(replica);
             Previous.restart(&mut system.nodes, replica);

@@ -1,7 +1,7 @@
 //! Runs the programs of this release and of the previous one.
 //!
 //! `HOLDFAST_PREVIOUS` names the previous release's `holdfast-server`, as `.ci/rollback` sets it.
-//! Without it, the current program imitates `dcdc155c`, the last release with other formats.
+//! Without it, the current program imitates `dcdc155c`.
 
 use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, NodeRef};
@@ -30,9 +30,8 @@ pub fn has_level_9() -> bool {
     VERSION.contains("0.1.0")
 }
 
-/// Returns whether `HOLDFAST_PREVIOUS` names a release with the current formats, which leaves
-/// nothing to finalize.
-pub fn has_final_formats() -> bool {
+/// Returns whether `HOLDFAST_PREVIOUS` names release 1.0.
+pub fn has_level_10() -> bool {
     previous_program().is_some() && !has_level_9()
 }
 
@@ -75,7 +74,7 @@ impl Release {
         fs::create_dir_all(cluster.node_dir(node)).unwrap();
         let imitation = match self {
             _ if has_level_9() => "",
-            Release::Previous if has_final_formats() => "",
+            Release::Previous if has_level_10() => "",
             Release::Level9 | Release::Previous => "--debug-format-level 9",
             Release::Current => "--debug-format-level 0",
         };

@@ -3,7 +3,7 @@
 
 use super::data::Contents;
 use super::release::Release::{self, Current, Previous};
-use super::release::has_final_formats;
+use super::release::has_level_10;
 use super::{NEWEST_LEVEL, UPGRADED_LEVEL, data, wait_for_level};
 use crate::exactly_once::{LONG_TIMEOUT, Workers, durability};
 use crate::harness::{Client, Cluster, NodeRef};
@@ -283,8 +283,8 @@ fn a_server_is_upgraded_rolled_back_and_finalized() {
             system.write(node);
             system.check_replica();
         }
-        let level = match has_final_formats() {
-            true => NEWEST_LEVEL,
+        let level = match has_level_10() {
+            true => "10",
             false => UPGRADED_LEVEL,
         };
         wait_for_level(&mut system.cluster, &[a, b], level);
