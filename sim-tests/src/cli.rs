@@ -99,7 +99,6 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("read_before_applied", Subject::Server),
     ("confirmation_reused", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
-    ("revocation_forgotten", Subject::Shapes),
     ("lost_session", Subject::Forwarding),
     ("recovered_for_neighbour", Subject::Forwarding),
     ("missing_fence", Subject::Forwarding),

@@ -22,6 +22,9 @@ pub const AUX_EMPTIED: &str = "holdfast-emptied-slots";
 /// that another member requested.
 pub const AUX_KEY_COUNT: &str = "holdfast-key-count";
 
+/// The auxiliary field with the [settings](crate::settings), in hexadecimal.
+pub const AUX_SETTINGS: &str = "holdfast-settings";
+
 /// Formats slot ranges like `0-5 7-7`.
 pub fn ranges_to_text(slots: &SlotRanges) -> String {
     let ranges = slots.ranges().iter();

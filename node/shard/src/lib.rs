@@ -10,6 +10,7 @@
 //! - [`unit`] splits effects that are too large for one entry.
 //! - [`fields`] defines the auxiliary fields of a snapshot.
 //! - [`state`] holds replicated state other than keys and slots, and the metadata of entries.
+//! - [`settings`] holds the users and directives that the log orders, in a [`tree`].
 //! - [`history`] holds what readers of the log need.
 //! - [`receipts`] holds the replies of forwarded commands.
 //! - [`origin`] records the external primary that the shard replicates from.
@@ -29,7 +30,9 @@ mod records;
 pub mod replica;
 #[cfg(test)]
 mod replica_tests;
+pub mod settings;
 pub mod state;
+pub mod tree;
 pub mod unit;
 
 pub use position::JournalPos;

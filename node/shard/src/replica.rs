@@ -599,6 +599,14 @@ impl Replica {
         self.propose(Body::Abort(unit), 0, PendingKind::Abort)
     }
 
+    /// Creates a proposal for a change of the [settings](crate::settings), which may be empty. The
+    /// entry aborts a unit that never exists, so its loss requires no rollback.
+    pub fn propose_settings(&mut self, change: Bytes) -> Option<Proposal> {
+        self.serving().filter(|_| self.level >= Level::SETTINGS)?;
+        self.next_metadata.settings = change;
+        self.propose_abort(0).ok()
+    }
+
     /// Creates a proposal that raises the format level to `to`, which all members must support.
     /// Returns `None` if that level is already in force, another raise is pending, or this node is
     /// not serving.
@@ -649,6 +657,7 @@ impl Replica {
                 clock_ms: times.clock_ms,
                 jumped_from_ms: times.jumped_from_ms,
                 reader: self.next_metadata.reader.take(),
+                settings: std::mem::take(&mut self.next_metadata.settings),
                 ..metadata
             },
             ..Entry::new(start.0, body)
@@ -794,7 +803,7 @@ impl Replica {
         let before = self.last.replace(entry.id());
         let covered = self.units.base(entry.id()).index;
         self.state.apply(covered, metadata).map_err(|error| {
-            let error = EntryError::Encoding(error.to_string());
+            let error = EntryError::Encoding(error);
             Broken::Entry { index, error }
         })?;
         if let Some(mine) = mine {

@@ -18,10 +18,11 @@
 //! Only a field that older members may safely ignore needs no level.
 
 use crate::entry::Level;
-use crate::fields::{from_hex, to_hex};
+use crate::fields::{AUX_SETTINGS, from_hex, to_hex};
 use crate::history::{History, Mark, ReaderNote};
 use crate::origin::Origin;
-use crate::receipts::{self, Malformed, Table};
+use crate::receipts::{self, Table};
+use crate::settings;
 use bytes::Bytes;
 use holdfast_proto::journal as pb;
 use std::fmt;
@@ -43,6 +44,8 @@ pub struct Metadata {
     pub origin: Option<Option<Origin>>,
     /// Encoded [`receipts::Changes`]. Set only on entries with effects.
     pub receipts: Bytes,
+    /// An encoded change of the [`settings`].
+    pub settings: Bytes,
     /// The commit time. This field and the following ones only serve readers of the log.
     pub time_ms: Option<u64>,
     /// The shard's clock, if it is before the commit time because it was set back.
@@ -62,8 +65,14 @@ impl Metadata {
     /// The format level that a reader needs for the fields that are present.
     pub(crate) fn level(&self) -> Level {
         let Metadata {
-            origin, receipts, ..
+            origin,
+            receipts,
+            settings,
+            ..
         } = self;
+        if !settings.is_empty() {
+            return Level::SETTINGS;
+        }
         if !receipts.is_empty() {
             return Level::RECEIPTS;
         }
@@ -75,6 +84,7 @@ impl Metadata {
         let Metadata {
             origin,
             receipts,
+            settings,
             time_ms,
             clock_ms,
             jumped_from_ms,
@@ -92,6 +102,7 @@ impl Metadata {
         entry.reader = reader.clone();
         entry.origin = origin.as_ref().map(|it| Origin::to_proto(it.as_ref()));
         entry.receipts = receipts.clone();
+        entry.settings = settings.clone();
     }
 
     /// Takes the fields out of an entry's message.
@@ -99,6 +110,7 @@ impl Metadata {
         Metadata {
             origin: entry.origin.take().map(Origin::from_proto),
             receipts: std::mem::take(&mut entry.receipts),
+            settings: std::mem::take(&mut entry.settings),
             time_ms: Some(entry.time_ms).filter(|ms| *ms != 0),
             clock_ms: Some(entry.clock_ms).filter(|ms| *ms != 0),
             jumped_from_ms: Some(entry.jumped_from_ms).filter(|ms| *ms != 0),
@@ -114,10 +126,20 @@ impl Metadata {
 impl fmt::Display for Metadata {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Metadata {
-            origin, receipts, ..
+            origin,
+            receipts,
+            settings,
+            ..
         } = self;
         if !receipts.is_empty() {
             receipts::describe(receipts, f)?;
+        }
+        if !settings.is_empty() {
+            writeln!(
+                f,
+                "A change of users and settings: {} bytes",
+                settings.len()
+            )?;
         }
         if let Some(ReaderNote { name, reached }) = &self.reader {
             writeln!(f, "The progress of log reader {name:?}: {reached:?}")?;
@@ -148,6 +170,7 @@ pub struct ShardState {
     pub origin: Option<Origin>,
     /// The replies that forwarding nodes may still ask for.
     pub receipts: Table,
+    pub settings: settings::Table,
     /// Absent until an entry is applied, unless the snapshot had one.
     pub history: Option<Box<History>>,
 }
@@ -155,10 +178,11 @@ pub struct ShardState {
 impl ShardState {
     /// Applies the metadata of a committed entry. A snapshot that includes the entry covers the log
     /// at least up to `index`.
-    pub(crate) fn apply(&mut self, index: u64, metadata: Metadata) -> Result<(), Malformed> {
+    pub(crate) fn apply(&mut self, index: u64, metadata: Metadata) -> Result<(), String> {
         let Metadata {
             origin,
             receipts,
+            settings,
             time_ms,
             clock_ms,
             jumped_from_ms: _,
@@ -179,15 +203,19 @@ impl ShardState {
         if let Some(origin) = origin {
             self.origin = origin;
         }
-        self.receipts.apply(&receipts)
+        self.settings
+            .apply(&settings)
+            .ok_or("malformed change of settings")?;
+        self.receipts.apply(&receipts).map_err(|it| it.to_string())
     }
 
     /// The names and values of the auxiliary fields that store this state in a snapshot. Default
-    /// values are omitted.
+    /// values are omitted. The settings come last.
     pub fn snapshot_fields(&self) -> Vec<(&'static str, String)> {
         let ShardState {
             origin,
             receipts,
+            settings,
             history,
         } = self;
         let origin = origin.as_ref().map(|it| (AUX_ORIGIN, to_hex(&it.encode())));
@@ -196,7 +224,11 @@ impl ShardState {
         let history = history
             .as_ref()
             .map(|it| (AUX_HISTORY, to_hex(&it.encode())));
-        origin.into_iter().chain(receipts).chain(history).collect()
+        let settings = (settings.sequence > 0).then(|| (AUX_SETTINGS, to_hex(&settings.encode())));
+        [origin, receipts, history, settings]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Restores one of [`ShardState::snapshot_fields`]. Other auxiliary fields are ignored.
@@ -207,6 +239,7 @@ impl ShardState {
         let ShardState {
             origin,
             receipts,
+            settings,
             history,
         } = self;
         if name == AUX_ORIGIN.as_bytes() {
@@ -215,6 +248,9 @@ impl ShardState {
         } else if name == AUX_RECEIPTS.as_bytes() {
             let applied = from_hex(value).and_then(|bytes| receipts.apply(&bytes).ok());
             applied.ok_or("invalid receipts of forwarded commands")?;
+        } else if name == AUX_SETTINGS.as_bytes() {
+            let decoded = from_hex(value).and_then(|bytes| settings::Table::decode(&bytes));
+            *settings = decoded.ok_or("invalid users and settings")?;
         } else if name == AUX_HISTORY.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| History::decode(&bytes));
             *history = Some(Box::new(

@@ -40,6 +40,10 @@ pub struct JournalEntry {
     /// What the clock would show without its jump since the previous entry, or 0 if it has not jumped.
     #[prost(uint64, tag = "17")]
     pub jumped_from_ms: u64,
+    /// Level 11, with an `abort` of unit 0: a change of users and settings. node/shard/src/settings.rs
+    /// defines the encoding.
+    #[prost(bytes = "bytes", tag = "18")]
+    pub settings: ::prost::bytes::Bytes,
     #[prost(oneof = "journal_entry::Body", tags = "2, 3, 5, 6, 7, 8")]
     pub body: ::core::option::Option<journal_entry::Body>,
 }
@@ -187,17 +191,7 @@ pub struct SlotRecord {
 }
 /// Nested message and enum types in `SlotRecord`.
 pub mod slot_record {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Kind {
         Unspecified = 0,
@@ -444,17 +438,7 @@ pub struct ProbeReply {
 }
 /// Nested message and enum types in `ProbeReply`.
 pub mod probe_reply {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Outcome {
         /// The replica was not at the probe's entry.

@@ -37,6 +37,10 @@ pub(crate) struct View {
     pub others: BTreeSet<NodeId>,
     /// The other nodes that are responsive, except those known to be plain.
     pub reachable: BTreeSet<NodeId>,
+    /// The shard of each other data node, except those known to be plain.
+    pub shards: BTreeMap<NodeId, ShardId>,
+    /// The owner of slot 0, unless it is known to be plain.
+    pub first_shard: Option<ShardId>,
     /// `replicate-settings`.
     pub is_enabled: bool,
     /// `durability-timeout`.
@@ -276,7 +280,14 @@ impl NodeLinks {
             }
             unchanged => unchanged,
         };
+        let is_durable = |it: &&NodeView| !it.witness && !bus.has_no_log(&it.id);
+        let first = nodes.iter().find(|it| it.slots.contains(0));
         let view = View {
+            shards: others()
+                .filter(is_durable)
+                .map(|it| (it.id, it.shard))
+                .collect(),
+            first_shard: first.filter(is_durable).map(|it| it.shard),
             me: bus.my_id(),
             has_slots,
             arrival,

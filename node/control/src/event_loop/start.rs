@@ -170,7 +170,6 @@ impl Control {
         let Env {
             config,
             settings,
-            executor,
             disk,
             ..
         } = &self.env;
@@ -192,8 +191,7 @@ impl Control {
             self.sentinel = Sentinel::start(config, &settings.credentials.tls, executor).await?;
         }
         if settings.quorum {
-            self.replicator =
-                Some(Replicator::restore(config, disk, executor, server, links).await?);
+            self.replicator = Some(Replicator::restore(&self.env, server, links).await?);
             self.sockets.set_links(links.clone());
         }
         Ok(self.serve_cluster_port(server, links).await?)

@@ -1,82 +1,336 @@
-//! Takes clients' changes of users and directives to all reachable nodes.
+//! Takes clients' changes of users and directives through the log to all reachable nodes.
 //!
-//! The node first merges the others' settings, because a command such as `ACL SETUSER` modifies the
-//! current value. It then executes the command, and sends the result over the same connections,
-//! which stay authenticated even if the command has changed the password.
+//! The node gets its turn and the latest map from the primary that orders changes. It executes the
+//! commands, has that primary commit the draft, and sends the result to the other nodes. It opens
+//! those connections first, so that they stay authenticated if a command changes the password.
 
 use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
+use super::wire::Kind;
 use holdfast_executor::mailbox::ExecutorGone;
-use holdfast_executor::requests::{ExecuteChange, FinishChange};
-use holdfast_executor::settings::{Change, Outcome, UNCERTAIN, UNRECORDED};
-use holdfast_ids::NodeId;
+use holdfast_executor::requests::{
+    ConcludeDraft, DraftUpkeep, ExecuteChange, FinishChange, ProposeDraft,
+};
+use holdfast_executor::settings::{Change, Outcome, UNCERTAIN, UNRECORDED, node_login};
+use holdfast_ids::{NodeId, ShardId};
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{Group, spawn};
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::time::{sleep, timeout};
 
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a change waits for a shard that the bus considers down.
+const DOWN_LIMIT: Duration = Duration::from_millis(500);
+/// How long a turn waits for transactions, which may never execute their changes.
+const TRANSACTION_LIMIT: Duration = Duration::from_millis(500);
 
-const NO_QUORUM: &str = "This node cannot reach a quorum, or is still starting; nothing was \
-    changed. To change only this node, first run CONFIG SET replicate-settings no";
+/// The hashes of node keys.
+type Keys = Vec<(NodeId, Vec<u8>)>;
+
+/// This node's turn to change the settings, at itself or at another primary. Dropping it ends it.
+pub(super) enum Turn {
+    Local(Option<OwnedMutexGuard<()>>),
+    Remote(Box<Session>),
+}
 
 impl Replicator {
     pub(super) async fn serve_changes(self: Arc<Self>) -> Result<(), ExecutorGone> {
         loop {
-            self.feed.requested.notified().await;
-            let changes = self.feed.take_changes().into_iter();
-            let (local, changes): (Vec<_>, Vec<_>) = changes.partition(Change::is_local);
+            let changes = self.feed.take_changes();
+            if changes.is_empty() {
+                self.feed.requested.notified().await;
+            }
+            let (local, mut changes): (Vec<_>, Vec<_>) =
+                changes.into_iter().partition(Change::is_local);
             self.finish_local_changes(local).await?;
             if changes.is_empty() {
                 continue;
             }
-            let Some(sessions) = self.reach_quorum().await else {
-                let code = if self.is_cluster() {
-                    "CLUSTERDOWN"
-                } else {
-                    "LOADING"
-                };
-                for change in changes {
-                    let reply = match change.is_executed() {
-                        true => UNCERTAIN.to_vec(),
-                        false => format!("-{code} {NO_QUORUM}\r\n").into_bytes(),
-                    };
-                    self.executor
-                        .run_now(FinishChange(
-                            change.token,
-                            Outcome {
-                                reply,
-                                closes: false,
-                            },
-                        ))
-                        .await?;
-                }
-                continue;
+            let is_started = self.progress().is_started;
+            if is_started && !self.map().is_closed() && self.finalized.is_complete() {
+                self.request_conversion().await;
+            }
+            if !self.map().is_closed() {
+                changes = self.merge_changes(changes).await?;
+            }
+            if !changes.is_empty() {
+                self.order_changes(changes).await?;
+            }
+        }
+    }
+
+    async fn order_changes(self: &Arc<Self>, changes: Vec<Change>) -> Result<(), ExecutorGone> {
+        let peers = self.peers(&self.links.settings_view()).into_iter();
+        let opening =
+            Exchanges::start(self.time_limit(), peers.map(|node| self.clone().open(node)));
+        // After a change of the password, a node can log in only with its key.
+        let keys = self.collect_keys().await;
+        let turn = self.await_turn().await;
+        let drafting = self.drafting.lock().await;
+        let turn = match turn {
+            Ok(turn) => turn,
+            Err(why) => {
+                self.executor.run(ConcludeDraft(false)).await?;
+                return self.refuse(changes, &why).await;
+            }
+        };
+        self.executor.run(DraftUpkeep(keys)).await?;
+        let count = changes.len();
+        let mut outcomes = self.execute(changes).await?;
+        let transactions = async {
+            while outcomes.len() < count {
+                self.feed.requested.notified().await;
+                let executed = self.feed.take_executed().into_iter();
+                outcomes.extend(executed.map(|it| (it, Outcome::default())));
+            }
+        };
+        // A later transaction gets a turn of its own, and fails if another change precedes that.
+        let _ = timeout(TRANSACTION_LIMIT, transactions).await;
+        let is_committed = self.commit_draft(turn).await?;
+        drop(drafting);
+        if is_committed {
+            self.spread(self.collect(opening).await.0).await;
+        }
+        self.finish(outcomes, is_committed).await
+    }
+
+    /// Executes commands and returns their outcomes, and lets waiting transactions continue.
+    pub(super) async fn execute(
+        &self,
+        changes: Vec<Change>,
+    ) -> Result<Vec<(Change, Outcome)>, ExecutorGone> {
+        let mut outcomes = Vec::new();
+        for change in changes {
+            if change.only_fetches() {
+                self.executor
+                    .run_now(FinishChange(change.token, Outcome::default()))
+                    .await?;
+            } else {
+                let outcome = self.executor.run(ExecuteChange(change.clone())).await?;
+                outcomes.push((change, outcome));
+            }
+        }
+        Ok(outcomes)
+    }
+
+    pub(super) async fn finish(
+        &self,
+        outcomes: Vec<(Change, Outcome)>,
+        is_saved: bool,
+    ) -> Result<(), ExecutorGone> {
+        for (change, mut outcome) in outcomes {
+            if !is_saved && !outcome.reply.starts_with(b"-") {
+                outcome.reply = UNCERTAIN.to_vec();
+            }
+            self.executor
+                .run_now(FinishChange(change.token, outcome))
+                .await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn refuse(&self, changes: Vec<Change>, why: &str) -> Result<(), ExecutorGone> {
+        let code = if self.is_cluster() {
+            "CLUSTERDOWN"
+        } else {
+            "LOADING"
+        };
+        let error = format!(
+            "-{code} {why}; nothing was changed. To change only this node, first run CONFIG SET \
+             replicate-settings no\r\n"
+        );
+        let outcomes = changes.into_iter().map(|change| {
+            let reply = if change.is_executed() {
+                UNCERTAIN
+            } else {
+                error.as_bytes()
             };
-            let (fetches, changes): (Vec<_>, Vec<_>) =
-                changes.into_iter().partition(Change::only_fetches);
-            for fetch in fetches {
-                let finish = FinishChange(fetch.token, Outcome::default());
-                self.executor.run_now(finish).await?;
-            }
-            if changes.is_empty() {
+            (
+                change,
+                Outcome {
+                    reply: reply.into(),
+                    closes: false,
+                },
+            )
+        });
+        self.finish(outcomes.collect(), false).await
+    }
+
+    /// Returns the shard that has last ordered changes, and the one that should.
+    pub(super) fn ordering_shards(&self) -> [Option<ShardId>; 2] {
+        [self.map().order().map(|it| it.shard), self.first_shard()]
+    }
+
+    /// Returns the nodes that may be the primary that orders changes.
+    fn candidates(&self) -> BTreeSet<NodeId> {
+        let (view, shards) = (self.links.settings_view(), self.ordering_shards());
+        let listed = view
+            .shards
+            .iter()
+            .filter(|it| self.is_cluster() && shards.contains(&Some(*it.1)));
+        let own = self
+            .groups()
+            .into_iter()
+            .filter(|it| shards.contains(&Some(it.shard())));
+        own.flat_map(|it| it.member_names())
+            .chain(listed.map(|it| *it.0))
+            .collect()
+    }
+
+    async fn turn_at(self: Arc<Self>, node: NodeId) -> Result<Turn, String> {
+        if node == self.links.settings_view().me {
+            let mut guard = None;
+            self.answer(Kind::Turn, String::new(), &mut guard).await?;
+            return Ok(Turn::Local(guard));
+        }
+        let mut session = self.connect(node).await.map_err(|_| "")?;
+        let id = self.ask(&mut session, Kind::Turn, "").await?;
+        let is_current = || self.map().order().is_some_and(|it| id.parse() == Ok(it.id));
+        let is_current = || is_current() || injected("stale_draft_committed");
+        if !is_current() {
+            session = self.clone().sync(session).await.map_err(|_| "")?;
+        }
+        is_current()
+            .then(|| Turn::Remote(session.into()))
+            .ok_or_else(String::new)
+    }
+
+    /// Asks all candidates once for a turn, which converts the map if that is possible.
+    async fn request_conversion(self: &Arc<Self>) {
+        self.update_standing().await;
+        let requests = self.candidates().into_iter().map(|node| {
+            let request = self.clone().turn_at(node);
+            async { request.await.map(drop).map_err(io::Error::other) }
+        });
+        Exchanges::start(self.time_limit(), requests).next().await;
+    }
+
+    /// Asks the candidates for a turn and the latest map, until the time limit, or briefly if the bus
+    /// has lost them all. Each has one request in flight, so a hung one does not hide its successor.
+    pub(super) async fn await_turn(self: &Arc<Self>) -> Result<Turn, String> {
+        let (began, mut why) = (Instant::now(), String::new());
+        // The conversion has several rounds, each of which waits for disks.
+        let limit = self.time_limit() * if self.map().is_ordered() { 1 } else { 3 };
+        let ((answered, mut answers), mut asked) = (mpsc::unbounded_channel(), BTreeSet::new());
+        while let Some(left) = limit.checked_sub(began.elapsed()) {
+            if !self.progress().is_started {
+                sleep(RETRY_DELAY).await;
                 continue;
             }
-            let mut outcomes = Vec::new();
-            for change in changes {
-                outcomes.push((
-                    change.token,
-                    self.executor.run(ExecuteChange(change)).await?,
-                ));
+            self.update_standing().await;
+            let (view, candidates) = (self.links.settings_view(), self.candidates());
+            let is_up = |node: &NodeId| *node == view.me || view.reachable.contains(node);
+            if began.elapsed() > DOWN_LIMIT && !candidates.iter().any(is_up) {
+                break;
             }
-            let is_saved = self.spread(sessions).await;
-            for (token, mut outcome) in outcomes {
-                if !is_saved && !outcome.reply.starts_with(b"-") {
-                    outcome.reply = UNCERTAIN.to_vec();
+            for node in candidates.into_iter().filter(|node| asked.insert(*node)) {
+                let (request, answered) = (self.clone().turn_at(node), answered.clone());
+                // A turn that nobody receives is dropped.
+                spawn(timeout(left, async move {
+                    answered.send((node, request.await)).is_ok()
+                }));
+            }
+            while let Ok(Some((node, answer))) = timeout(RETRY_DELAY, answers.recv()).await {
+                asked.remove(&node);
+                match answer {
+                    Ok(turn) => return Ok(turn),
+                    Err(reason) if reason.is_empty() => {}
+                    Err(reason) => why = reason,
                 }
-                self.executor.run_now(FinishChange(token, outcome)).await?;
             }
+        }
+        Err(match self.ordering_shards() {
+            _ if !why.is_empty() => why,
+            _ if !self.progress().is_started => "This node is still starting".into(),
+            [_, Some(shard)] | [Some(shard), _] => format!(
+                "This node cannot reach a quorum of shard {shard}, which orders the changes of \
+                 users and settings"
+            ),
+            [None, None] => {
+                "No durable shard owns slot 0, so none orders users and settings".into()
+            }
+        })
+    }
+
+    /// Has the primary commit what this node has executed. Returns whether that has succeeded.
+    async fn commit_draft(self: &Arc<Self>, mut turn: Turn) -> Result<bool, ExecutorGone> {
+        let Some(draft) = self.executor.run(ProposeDraft()).await? else {
+            return Ok(true);
+        };
+        let committing = async {
+            match &mut turn {
+                Turn::Local(guard) => self.answer(Kind::Commit, draft, guard).await,
+                Turn::Remote(session) => self.ask(session, Kind::Commit, &draft).await,
+            }
+        };
+        let is_committed = matches!(timeout(self.time_limit(), committing).await, Ok(Ok(_)));
+        self.executor.run(ConcludeDraft(is_committed)).await?;
+        Ok(is_committed)
+    }
+
+    /// Returns the reachable nodes whose keys the map lacks.
+    fn keyless(&self) -> BTreeSet<NodeId> {
+        let (view, map) = (self.links.settings_view(), self.map());
+        let mut nodes = &self.peers(&view) & &view.reachable;
+        nodes.retain(|node| map.value(node_login(*node).as_bytes()).is_none());
+        nodes
+    }
+
+    async fn key_of(self: Arc<Self>, node: NodeId) -> io::Result<(NodeId, Vec<u8>)> {
+        // With the map, the node saves its key.
+        let mut session = self.clone().open(node).await?;
+        let hash = self.ask(&mut session, Kind::Key, "").await;
+        Ok((node, hash.map_err(io::Error::other)?.into()))
+    }
+
+    async fn collect_keys(self: &Arc<Self>) -> Keys {
+        let requests = self
+            .keyless()
+            .into_iter()
+            .map(|node| self.clone().key_of(node));
+        Exchanges::start(EXCHANGE_LIMIT, requests).all().await
+    }
+
+    pub(super) async fn commit_upkeep(
+        self: &Arc<Self>,
+        turn: Result<Turn, String>,
+        keys: Keys,
+    ) -> Result<(), String> {
+        let (turn, _drafting) = (turn?, self.drafting.lock().await);
+        let drafted = self.executor.run(DraftUpkeep(keys)).await;
+        match drafted.and(self.commit_draft(turn).await) {
+            Ok(true) => Ok(()),
+            _ => Err("A change of users or settings was not committed in time".into()),
+        }
+    }
+
+    /// Commits the changes that no client waits for. The primary also registers new nodes' keys.
+    pub(super) async fn upkeep(self: Arc<Self>) -> Result<(), String> {
+        let Some(order) = self.map().order() else {
+            return Ok(());
+        };
+        // A client's draft needs no upkeep once it is concluded.
+        drop(self.drafting.lock().await);
+        let mut is_due = self.feed.needs_upkeep.load(Relaxed);
+        let (mut keys, is_primary) = (Vec::new(), self.leads(order.shard));
+        if is_primary {
+            keys = self.collect_keys().await;
+            let own = node_login(self.links.settings_view().me);
+            is_due |= !keys.is_empty() || self.map().value(own.as_bytes()).is_none();
+        }
+        if is_due {
+            self.commit_upkeep(self.await_turn().await, keys).await?;
+        }
+        match is_primary.then(|| self.keyless().pop_first()).flatten() {
+            Some(node) => Err(format!(
+                "Cannot exchange users and settings with node {node}"
+            )),
+            None => Ok(()),
         }
     }
 
@@ -125,7 +379,7 @@ impl Replicator {
 
     /// Collects the sessions that succeed, and returns whether they form a quorum with this node.
     /// Once they do, it waits only for nodes that the bus considers responsive, and only briefly.
-    async fn collect(&self, mut exchanges: Exchanges) -> (Vec<Session>, bool) {
+    pub(super) async fn collect(&self, mut exchanges: Exchanges) -> (Vec<Session>, bool) {
         let view = self.links.settings_view();
         let (mut sessions, mut nodes) = (Vec::new(), BTreeSet::from([view.me]));
         loop {
@@ -148,33 +402,15 @@ impl Replicator {
         }
     }
 
-    /// Merges the settings of all reachable nodes. Returns `None` if they are not a quorum.
-    async fn reach_quorum(self: &Arc<Self>) -> Option<Vec<Session>> {
-        let deadline = Instant::now() + self.time_limit();
-        loop {
-            let left = deadline.checked_duration_since(Instant::now())?;
-            if self.progress().is_started {
-                let peers = self.peers(&self.links.settings_view());
-                let exchanges =
-                    Exchanges::start(left, peers.into_iter().map(|node| self.clone().open(node)));
-                let (sessions, is_quorum) = self.collect(exchanges).await;
-                if !self.update_standing().await || is_quorum {
-                    return Some(sessions);
-                }
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
     /// Saves and sends the current settings. Returns whether a quorum has them on disk.
-    async fn spread(self: &Arc<Self>, mut sessions: Vec<Session>) -> bool {
+    pub(super) async fn spread(self: &Arc<Self>, mut sessions: Vec<Session>) -> bool {
         let (view, limit) = (self.links.settings_view(), self.time_limit());
         let mut confirmed = BTreeSet::new();
         self.progress().is_spreading = true;
         // Write this node's file while the others write theirs.
         let this = self.clone();
         spawn(async move { this.save().await });
-        // The second round distributes the keys that nodes have registered in the first.
+        // The second round distributes the keys that nodes have added to a merged map in the first.
         for _ in 0..2 {
             let exchanges =
                 Exchanges::start(limit, sessions.into_iter().map(|it| self.clone().push(it)));

@@ -51,9 +51,8 @@ impl Replicator {
         Channel::new(stream, self.progress().editions.clone())
     }
 
-    /// Connects to a node, and merges the settings in both directions. Members of a shard
-    /// authenticate with its secret, so no change of users can separate them.
-    pub(super) async fn open(self: Arc<Self>, node: NodeId) -> io::Result<Session> {
+    /// Members of a shard authenticate with its secret, so no change of users can separate them.
+    pub(super) async fn connect(&self, node: NodeId) -> io::Result<Session> {
         let stream = match self.groups().iter().find(|group| group.has_member(node)) {
             Some(group) => match group.connect_for_settings(node).await {
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => None,
@@ -73,12 +72,40 @@ impl Replicator {
                 )
             }
         };
-        let mut session = Session {
+        Ok(Session {
             node,
             stream: stream.map(|it| self.channel(it)),
             digest: None,
             is_saved: false,
-        };
+        })
+    }
+
+    pub(super) async fn open(self: Arc<Self>, node: NodeId) -> io::Result<Session> {
+        let session = self.connect(node).await?;
+        self.sync(session).await
+    }
+
+    /// Sends a request that has text. The error is the reason of a refusal, or empty.
+    pub(super) async fn ask(
+        &self,
+        session: &mut Session,
+        kind: Kind,
+        text: &str,
+    ) -> Result<String, String> {
+        let (stream, me) = (
+            session.stream.as_mut().ok_or("")?,
+            self.links.settings_view().me,
+        );
+        stream.send_text(kind, me, text).await.map_err(|_| "")?;
+        let response = stream.receive().await.map_err(|_| "")?;
+        match response.kind == Kind::Done && response.sender == session.node {
+            true => Ok(response.text),
+            false => Err(response.text),
+        }
+    }
+
+    /// Exchanges the settings in both directions.
+    pub(super) async fn sync(self: Arc<Self>, mut session: Session) -> io::Result<Session> {
         self.call(&mut session, Kind::Sync).await?;
         match session.has(&self.feed.latest()) {
             true => Ok(session),
@@ -120,14 +147,18 @@ impl Replicator {
                         self.update_standing().await;
                     }
                 }
-                self.merge(response.map).await
+                let is_closed = response.map.map.is_closed();
+                self.merge(response.map).await?;
+                // A closed map takes no merged changes.
+                session.is_saved &= !is_closed || self.map().is_closed();
+                Ok(())
             }
             Kind::Abstains => {
                 session.stream = None;
                 Ok(())
             }
             Kind::Stranger => Err(io::Error::other("it does not know this node")),
-            Kind::Sync | Kind::Fetch => Err(io::Error::other("unexpected response")),
+            _ => Err(io::Error::other("unexpected response")),
         }
     }
 
@@ -186,14 +217,35 @@ impl Replicator {
     async fn respond(self: Arc<Self>, stream: Transport) -> io::Result<()> {
         let mut channel = self.channel(stream);
         let mut save_limit = FIRST_SAVE_LIMIT;
+        let mut turn = None;
         loop {
-            let request = channel.receive().await?;
+            let request = {
+                let mut next = std::pin::pin!(channel.receive());
+                match timeout(EXCHANGE_LIMIT, &mut next).await {
+                    Ok(request) => request?,
+                    Err(_) => {
+                        // A silent node must not hold up the others.
+                        turn = None;
+                        next.await?
+                    }
+                }
+            };
             let (view, sender) = (self.links.settings_view(), request.sender);
             let is_known = self.is_cluster() && view.others.contains(&sender)
                 || self.members(&view).contains(&sender);
+            if request.kind.has_text() && is_known {
+                self.update_standing().await;
+                let (kind, text) = match self.answer(request.kind, request.text, &mut turn).await {
+                    Ok(text) => (Kind::Done, text),
+                    Err(why) => (Kind::Refused, why),
+                };
+                channel.send_text(kind, view.me, &text).await?;
+                continue;
+            }
             let mut snapshot = self.feed.latest();
             let kind = match request.kind {
-                _ if !view.is_enabled => Kind::Abstains,
+                // Any node may have to order changes, even if it does not apply them.
+                _ if !view.is_enabled && !self.finalized.is_complete() => Kind::Abstains,
                 Kind::Fetch => Kind::Unsaved,
                 Kind::Sync if is_known => {
                     self.progress().digests.insert(sender, request.digest);
@@ -224,12 +276,12 @@ impl Replicator {
 }
 
 /// Exchanges that run concurrently, each with a time limit.
-pub struct Exchanges(mpsc::UnboundedReceiver<Session>);
+pub struct Exchanges<T = Session>(mpsc::UnboundedReceiver<T>);
 
-impl Exchanges {
-    pub fn start<F>(limit: Duration, exchanges: impl Iterator<Item = F>) -> Exchanges
+impl<T: Send + 'static> Exchanges<T> {
+    pub fn start<F>(limit: Duration, exchanges: impl Iterator<Item = F>) -> Exchanges<T>
     where
-        F: Future<Output = io::Result<Session>> + Send + 'static,
+        F: Future<Output = io::Result<T>> + Send + 'static,
     {
         let (done, sessions) = mpsc::unbounded_channel();
         for exchange in exchanges {
@@ -247,7 +299,16 @@ impl Exchanges {
     }
 
     /// Returns the next exchange that succeeds, or `None` once all have ended.
-    pub async fn next(&mut self) -> Option<Session> {
+    pub async fn next(&mut self) -> Option<T> {
         self.0.recv().await
+    }
+
+    /// Returns all exchanges that succeed.
+    pub async fn all(mut self) -> Vec<T> {
+        let mut all = Vec::new();
+        while let Some(next) = self.next().await {
+            all.push(next);
+        }
+        all
     }
 }

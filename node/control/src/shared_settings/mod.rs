@@ -1,7 +1,10 @@
 //! Saves the replicated users and directives, and exchanges them with the other nodes. The executor
 //! owns and applies them. See `docs/internals/settings.md`.
 //!
-//! - `changes`: takes a client's command to a quorum.
+//! - `changes`: takes a client's command through the log to all reachable nodes.
+//! - `primary`: commits changes in this node's shard.
+//! - `takeover`: makes this node's shard the one that orders changes.
+//! - `merged`: replaces `changes` until the map is converted.
 //! - `repair`: updates nodes that have missed a change.
 //! - `exchange`, `wire`: both sides of a connection between two nodes.
 //! - `file`: this node's saved copy.
@@ -9,21 +12,24 @@
 mod changes;
 mod exchange;
 mod file;
+mod merged;
+mod primary;
 mod repair;
+mod takeover;
 #[cfg(all(test, not(madsim)))]
 mod tests;
 mod wire;
 
 use crate::bus::node_links::{NodeLinks, SharedSettings, View};
 use crate::error::ControlError;
+use crate::settings::Env;
 use file::SettingsFile;
-use holdfast_executor::config::Config;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{RefreshConfig, RestoreSettings, SetSettingsStanding};
-use holdfast_executor::settings::{Digest, Feed, Standing};
+use holdfast_executor::settings::{Digest, Feed, Map, Standing};
 use holdfast_ids::{NodeId, ShardId};
-use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{Group, RaftServer, spawn};
+use holdfast_shard::finalized::Finalized;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -57,17 +63,28 @@ pub(crate) struct Replicator {
     /// What the executor was last told.
     standing: tokio::sync::Mutex<Standing>,
     progress: Mutex<Progress>,
+    finalized: Finalized,
+    /// On a primary, held for the node that may change the settings next. It prevents only conflicts.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held from the execution of this node's changes until their draft is concluded.
+    drafting: tokio::sync::Mutex<()>,
+    /// Signals that the map or the nodes may have changed.
+    polled: tokio::sync::watch::Sender<()>,
 }
 
 impl Replicator {
     /// Queues the saved settings for the executor, which applies them before it accepts clients.
     pub async fn restore(
-        config: &Config,
-        disk: &Arc<dyn Disk>,
-        executor: &ExecutorHandle,
+        env: &Env,
         server: &RaftServer,
         links: &NodeLinks,
     ) -> Result<Arc<Replicator>, ControlError> {
+        let Env {
+            config,
+            disk,
+            executor,
+            ..
+        } = env;
         let (file, state) =
             SettingsFile::open(disk.clone(), config.raft_dir().join("settings")).await?;
         let feed = Arc::new(Feed::default());
@@ -84,6 +101,10 @@ impl Replicator {
             file: tokio::sync::Mutex::new(file),
             standing: Default::default(),
             progress: Mutex::default(),
+            finalized: env.finalized.clone(),
+            turn: Arc::default(),
+            drafting: Default::default(),
+            polled: Default::default(),
         });
         links.set_replicator(Arc::<Replicator>::downgrade(&replicator));
         spawn(replicator.clone().serve_changes());
@@ -100,7 +121,21 @@ impl Replicator {
         self.clone().catch_up().await;
         self.progress().has_caught_up = true;
         self.update_standing().await;
+        spawn(self.clone().keep_doing(Self::review_role));
+        spawn(self.clone().keep_doing(Self::upkeep));
         spawn(self.repair());
+    }
+
+    fn map(&self) -> Map {
+        self.feed.latest().state.map.clone()
+    }
+
+    /// Returns the shard that should order the changes.
+    fn first_shard(&self) -> Option<ShardId> {
+        match self.is_cluster() {
+            true => self.links.settings_view().first_shard,
+            false => self.groups().first().map(Group::shard),
+        }
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -158,6 +193,7 @@ impl Replicator {
             me: view.me,
             is_attached,
             arrival: view.arrival,
+            first_shard: self.first_shard(),
             has_caught_up: self.progress().has_caught_up,
             others,
         };

@@ -123,12 +123,33 @@ impl Replicator {
         attempt
     }
 
+    /// Runs `task` whenever it may have work, with a growing delay while it fails.
+    pub(super) async fn keep_doing<F: Future<Output = Result<(), String>>>(
+        self: Arc<Self>,
+        task: fn(Arc<Self>) -> F,
+    ) {
+        let mut polled = self.polled.subscribe();
+        loop {
+            let mut delay = RETRY_MIN;
+            while let Err(why) = task(self.clone()).await {
+                if delay < RETRY_MAX && delay * 2 >= RETRY_MAX {
+                    tracing::warn!("{why}");
+                }
+                tokio::time::sleep(delay).await;
+                delay = (delay * 2).min(RETRY_MAX);
+            }
+            // `self` keeps the sender.
+            let _ = polled.changed().await;
+        }
+    }
+
     /// Runs until the process ends.
     pub(super) async fn repair(self: Arc<Self>) {
         let mut attempts: BTreeMap<NodeId, Attempt> = BTreeMap::new();
         let (mut surveyed, mut surveyed_at) = (None, Instant::now());
         loop {
             self.update_standing().await;
+            self.polled.send_replace(());
             self.save().await;
             let (view, latest) = (self.links.settings_view(), self.feed.latest());
             let (peers, now) = (self.peers(&view), Instant::now());

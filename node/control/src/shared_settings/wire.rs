@@ -11,6 +11,8 @@
 //!
 //! The receiver of differences rebuilds the sender's whole map, and verifies its digest.
 //!
+//! The kinds from [`Kind::Turn`] on have text as their body, and no digest.
+//!
 //! For release 1.0, a body is the whole map. Its digests identify it, and the first request has no
 //! body, so it receives nothing that it cannot read.
 
@@ -45,6 +47,27 @@ pub enum Kind {
     Abstains = 5,
     /// Response: the caller is not a node of this system.
     Stranger = 6,
+    /// Request to a primary: let no other node change the settings until this connection closes.
+    /// The response has the ID of the latest map.
+    Turn = 7,
+    /// Request to a primary: commit this draft.
+    Commit = 8,
+    /// Request: describe your shard for a [takeover](super::takeover).
+    Survey = 9,
+    /// Like `Survey`, after committing a fence.
+    Fence = 10,
+    /// Request: respond with the hash of your node key.
+    Key = 11,
+    /// Response with the result.
+    Done = 12,
+    /// Response with the reason, which is empty if the request is for another node.
+    Refused = 13,
+}
+
+impl Kind {
+    pub fn has_text(self) -> bool {
+        self as u8 >= Kind::Turn as u8
+    }
 }
 
 pub struct Message {
@@ -52,6 +75,7 @@ pub struct Message {
     pub sender: NodeId,
     pub digest: Digest,
     pub map: Received,
+    pub text: String,
 }
 
 /// What a message says about the sender's map, in addition to its digest.
@@ -137,7 +161,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
     fn decode(&mut self, digest: Digest, body: &[u8]) -> Option<Received> {
         self.offered = vec![digest];
         if !Edition::is_digest(&digest) {
-            return Received::decode(str::from_utf8(body).ok()?.lines());
+            // That release would have merged its own changes into an ordered map.
+            return Received::decode(str::from_utf8(body).ok()?.lines())
+                .filter(|it| !it.map.is_ordered());
         }
         match body {
             [] => {}
@@ -163,17 +189,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
         content: Content,
     ) -> io::Result<()> {
         let (digest, body) = self.encode(snapshot, content);
+        self.write(kind, me, digest, &body).await
+    }
+
+    pub async fn send_text(&mut self, kind: Kind, me: NodeId, text: &str) -> io::Result<()> {
+        self.write(kind, me, Digest::default(), text.as_bytes())
+            .await
+    }
+
+    async fn write(
+        &mut self,
+        kind: Kind,
+        me: NodeId,
+        digest: Digest,
+        body: &[u8],
+    ) -> io::Result<()> {
         let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-        let parts = [&[kind as u8][..], &me.0, &digest, &len.to_be_bytes(), &body];
+        let parts = [&[kind as u8][..], &me.0, &digest, &len.to_be_bytes(), body];
         self.stream.write_all(&parts.concat()).await?;
         self.stream.flush().await
     }
 
     pub async fn receive(&mut self) -> io::Result<Message> {
-        use Kind::{Abstains, Fetch, Saved, Stranger, Sync, Unsaved};
+        use Kind::{
+            Abstains, Commit, Done, Fence, Fetch, Key, Refused, Saved, Stranger, Survey, Sync,
+            Turn, Unsaved,
+        };
         let malformed = || io::Error::other("malformed message");
         let code = self.stream.read_u8().await?;
-        let kinds = [Sync, Fetch, Saved, Unsaved, Abstains, Stranger];
+        let kinds = [
+            Sync, Fetch, Saved, Unsaved, Abstains, Stranger, Turn, Commit, Survey, Fence, Key,
+            Done, Refused,
+        ];
         let kind = kinds
             .into_iter()
             .find(|it| *it as u8 == code)
@@ -187,12 +234,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
         }
         let mut body = vec![0; len as usize];
         self.stream.read_exact(&mut body).await?;
-        let map = self.decode(digest, &body).ok_or_else(malformed)?;
+        let (map, text) = match kind.has_text() {
+            true => (
+                Received::default(),
+                String::from_utf8(body).map_err(|_| malformed())?,
+            ),
+            false => (
+                self.decode(digest, &body).ok_or_else(malformed)?,
+                String::new(),
+            ),
+        };
         Ok(Message {
             kind,
             sender,
             digest,
             map,
+            text,
         })
     }
 }

@@ -298,6 +298,7 @@ fn apply_until(
             ex.break_stream();
         }
     }
+    ex.shared_settings.log.on_applied(&ex.core);
     // Do this last. It may execute commands, which must see the changes made by the records.
     migration::migrate_on_records(ex, &batch.records);
     if has_committed {

@@ -380,12 +380,13 @@ impl Snapshots {
         sink.writer.aux(AUX_EMPTIED, emptied.as_bytes());
         sink.writer
             .aux(AUX_LEVEL, settled.level.to_string().as_bytes());
-        for (name, value) in settled.state.snapshot_fields() {
-            sink.writer.aux(name, value.as_bytes());
-        }
         if settled.contains != settled.covers {
             let index = settled.contains.index.to_string();
             sink.writer.aux(AUX_CONTAINS, index.as_bytes());
+        }
+        // Readers of the log get the file without its last field, if that has the settings.
+        for (name, value) in settled.state.snapshot_fields() {
+            sink.writer.aux(name, value.as_bytes());
         }
         sink.writer.finish();
         self.cost

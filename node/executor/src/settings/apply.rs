@@ -4,13 +4,14 @@ use super::file_io::Reads;
 use super::files::{read_superseded_edits, take_edits};
 use super::late_logins::{close_late_logins, warn_of_late_changes};
 use super::passwords::adopt_passwords;
+use super::{copies, drafts, merged, upkeep};
 use crate::acl;
 use crate::acl::may_run;
 use crate::executor::Executor;
 use crate::settings::config_command::set_directives;
 use crate::settings::{
-    Entry, Feed, GRACE_MS, LONG_AGO, Map, Received, Revoked, Rules, SharedSettings, Standing,
-    State, Subject, node_login, user_key,
+    Entry, Feed, GRACE_MS, LONG_AGO, Received, Revoked, Rules, SharedSettings, Standing, State,
+    Subject, node_login, user_key,
 };
 use holdfast_acl::{Consequences, PasswordHash, User};
 use holdfast_config::{DIRECTIVES, Directive, is_replicated, lookup};
@@ -25,7 +26,7 @@ pub(crate) fn replicated_directive(key: &[u8]) -> Option<&'static Directive> {
 
 /// What a merge has revealed about the past of one user.
 #[derive(Clone, Copy, Default)]
-struct News {
+pub(super) struct News {
     /// The user was deleted, even if it exists again.
     was_deleted: bool,
     /// The monotonic time of the earliest revocation.
@@ -51,28 +52,30 @@ pub(crate) fn restore_settings(ex: &mut Executor, feed: Arc<Feed>, mut state: St
     publish_settings(ex);
 }
 
-/// Merges another node's map.
+/// Takes in a map from another node or from the log, as far as it is newer than this node's.
 pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received) {
+    let old = ex.shared_settings.state.map.clone();
+    let (is_far_behind, mut is_applied) = (old.is_far_behind(&map), false);
+    let keys = match map.order() {
+        None if !old.is_ordered() => merged::receive(ex, &map),
+        Some(order) if copies::accepts(ex, order) => {
+            is_applied = drafts::settle(ex, &map);
+            copies::replace(&mut ex.shared_settings, map)
+        }
+        _ => return,
+    };
     let (shared, now_ms) = (&mut ex.shared_settings, ex.core.now.mono_ms() as i64);
-    let old = shared.state.map.clone();
-    let is_far_behind = old.is_far_behind(&map);
-    shared.state.map.receive(map.clone());
-    // Earlier releases send the forgotten revocations again with every map.
-    if ex.core.finalized.reaches_1_0() || old.floor() != map.floor() {
-        shared.warn_of_missed_revocations(&old, &map);
-    }
     let new = &shared.state.map;
     let mut changed: BTreeMap<Vec<u8>, News> = BTreeMap::new();
-    for key in &new.differences(&old) {
+    for key in &keys {
         let Subject::Revocation(name) = Subject::of(key) else {
             changed.entry(key.clone()).or_default().was_deleted |= is_far_behind;
             continue;
         };
         let Some(entry) = new.get(key) else { continue };
         let news = changed.entry(user_key(name)).or_default();
-        // A checkpoint that arrives active stands for missed revocations, and has no age.
         if old.get(key).is_some_and(|it| it.version == entry.version)
-            || entry.is_checkpoint() && !new.is_active(name, entry)
+            || merged::is_dormant(new, name, entry)
         {
             continue;
         }
@@ -82,28 +85,11 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
         shared.revoked_at.insert(key.clone(), at_ms);
         news.revoked_at_ms = Some(at_ms.min(news.revoked_at_ms.unwrap_or(i64::MAX)));
     }
-    // Dropping a tombstone changes nothing.
-    changed.retain(|key, _| new.get(key).is_some() || old.value(key).is_some());
-    warn_of_lost_access(&old, new, changed.keys());
-    ex.shared_settings.keep_needed_tombstones(&old);
+    // Dropping a tombstone changes nothing, and a directive keeps its last value.
+    let was_user = |key: &[u8]| Subject::of(key) != Subject::Directive && old.value(key).is_some();
+    changed.retain(|key, _| !is_applied && (new.get(key).is_some() || was_user(key)));
     apply_settings(ex, changed);
     publish_settings(ex);
-}
-
-/// Logs the users that a merge has left with less access than their latest change gave them.
-fn warn_of_lost_access<'a>(old: &Map, new: &Map, keys: impl Iterator<Item = &'a Vec<u8>>) {
-    for key in keys {
-        let value = new.effective(key);
-        if (new.get(key).is_none() || value.as_ref() != new.value(key))
-            && value != old.effective(key)
-        {
-            warn!(
-                "'{}' has lost access that another node may have revoked while the nodes were out \
-                 of contact. Check it with ACL GETUSER",
-                String::from_utf8_lossy(key)
-            );
-        }
-    }
 }
 
 pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
@@ -112,6 +98,9 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
         && ex.shared_settings.standing.is_attached
         && !standing.is_attached
     {
+        drafts::undo(ex);
+        ex.shared_settings.postponed.clear();
+        ex.shared_settings.upkeep = Default::default();
         adopt_passwords(ex);
         ex.shared_settings.state.leave_cluster();
         // The versions of one writer must not start again.
@@ -123,11 +112,17 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
 }
 
 /// Registers this node's key, admits the other nodes' keys, and hands the state to the control
-/// thread. A system without passwords or changes needs no keys, and keeps an empty map.
+/// thread. An ordered map gets the key through [`upkeep`] instead.
 pub(super) fn publish_settings(ex: &mut Executor) {
     ex.shared_settings
         .compact_settings(ex.core.finalized.reaches_1_0());
     let superseded = ex.shared_settings.changed_parts();
+    let SharedSettings { state, upkeep, .. } = &mut ex.shared_settings;
+    for (key, parts) in &superseded {
+        if let Some(edit) = upkeep.edits.get(key) {
+            state.files.read(key, edit.as_ref(), *parts);
+        }
+    }
     let reads = Reads::for_record(ex);
     let reads_files = reads.config && !superseded.is_empty();
     if let Some(feed) = ex.shared_settings.feed.as_ref().filter(|_| reads_files) {
@@ -138,15 +133,11 @@ pub(super) fn publish_settings(ex: &mut Executor) {
     shared
         .state
         .settle_early_changes(shared.standing.arrival, is_replicating);
-    let map = &mut shared.state.map;
+    let (key_hash, map) = (shared.state.key_hash(), &mut shared.state.map);
     let is_needed = !map.is_empty() || !ex.access.needs_no_login();
-    if is_replicating && is_needed && shared.standing.is_attached {
+    if is_replicating && is_needed && shared.standing.is_attached && !map.is_ordered() {
         let login = node_login(shared.standing.me).into_bytes();
-        let value = Some(
-            PasswordHash::of(shared.state.node_key.as_bytes())
-                .to_hex()
-                .into_bytes(),
-        );
+        let value = Some(key_hash);
         if map.value(&login) != value.as_ref() {
             let version = ex.core.now.unix_ms();
             map.put(
@@ -159,11 +150,23 @@ pub(super) fn publish_settings(ex: &mut Executor) {
             );
         }
     }
+    // A node with its own users still receives the map, whose keys must not bypass its password. It
+    // keeps only those that it had admitted while it required one.
+    let (own, logins) = (node_login(shared.standing.me), ex.access.shared_logins());
+    let is_admitted = |login: &[u8]| {
+        is_replicating
+            || !ex.core.finalized.is_complete()
+            || login == own.as_bytes()
+            || !ex.access.needs_no_login() && logins.of(login).is_some()
+    };
     let keys = map
         .node_keys()
+        .filter(|it| is_admitted(it.0))
         .filter_map(|(login, hash)| Some((login.clone(), PasswordHash::from_hex(hash)?)));
-    ex.access.set_node_keys(&ex.core, keys.collect());
+    let keys = keys.collect();
+    ex.access.set_node_keys(&ex.core, keys);
     shared.publish(ex.core.now);
+    upkeep::announce(ex);
     warn_of_lockout(ex);
     if reads_files {
         read_superseded_edits(ex, reads, superseded);
@@ -203,15 +206,35 @@ fn warn_of_lockout(ex: &mut Executor) {
 }
 
 pub(super) fn apply_all_settings(ex: &mut Executor) {
-    let keys: BTreeSet<_> = ex.shared_settings.state.changed_keys().cloned().collect();
-    apply_settings(
-        ex,
-        keys.into_iter().map(|key| (key, News::default())).collect(),
-    );
+    let shared = &ex.shared_settings;
+    // An edited directive applies at once, because the node may need it to start.
+    let is_edited = |key: &[u8]| {
+        Subject::of(key) == Subject::Directive && shared.upkeep.edits.contains_key(key)
+    };
+    let mut keys: BTreeSet<_> = shared.state.changed_keys().cloned().collect();
+    keys.retain(|key| !is_edited(key) && !shared.drafts.has_changed(key));
+    let mut changed = BTreeMap::from_iter(keys.into_iter().map(|key| (key, News::default())));
+    changed.append(&mut ex.shared_settings.postponed);
+    apply_settings(ex, changed);
+}
+
+/// Keeps the news about this node's users until it has `replicate-settings yes` again.
+fn postpone(ex: &mut Executor, changed: BTreeMap<Vec<u8>, News>) {
+    for (key, news) in changed {
+        if matches!(Subject::of(&key), Subject::User(name) if ex.access.users.find(name).is_some())
+        {
+            let all = ex.shared_settings.postponed.entry(key).or_default();
+            all.was_deleted |= news.was_deleted;
+            all.revoked_at_ms = all.revoked_at_ms.or(news.revoked_at_ms);
+        }
+    }
 }
 
 fn apply_settings(ex: &mut Executor, changed: BTreeMap<Vec<u8>, News>) {
-    if !acl::replicates_settings(ex) || changed.is_empty() {
+    if !acl::replicates_settings(ex) {
+        return postpone(ex, changed);
+    }
+    if changed.is_empty() {
         return;
     }
     let mut consequences = Consequences::default();
@@ -226,7 +249,7 @@ fn apply_settings(ex: &mut Executor, changed: BTreeMap<Vec<u8>, News>) {
                 applied
             }
             Subject::Directive => apply_directive(ex, key),
-            Subject::Revocation(_) | Subject::Horizon | Subject::Node => Ok(()),
+            Subject::Revocation(_) | Subject::Header | Subject::Node => Ok(()),
         };
         if let Err(error) = applied {
             let key = String::from_utf8_lossy(key);
@@ -270,7 +293,8 @@ fn apply_user(
     let grace_ms = if has_grace { GRACE_MS } else { 0 };
     let now_ms = ex.core.now.mono_ms() as i64;
     // Earlier releases record no revocations, so their changes count from their arrival.
-    let revoked_at_ms = (news.revoked_at_ms).or((!entry.has_stamped()).then_some(now_ms));
+    let revoked_at_ms = (news.revoked_at_ms)
+        .or((!state.map.is_ordered() && !entry.has_stamped()).then_some(now_ms));
     let until_ms = revoked_at_ms.map(|it| it + grace_ms);
     if name == b"default" && (!has_grace || passwords != users.default_user().passwords()) {
         match until_ms.filter(|it| has_grace && *it > now_ms) {
@@ -295,53 +319,4 @@ fn apply_directive(ex: &mut Executor, key: &[u8]) -> Result<(), String> {
         info!("Applied the replicated setting {name} '{value}'");
     }
     Ok(())
-}
-
-impl SharedSettings {
-    /// Logs the users that may have kept revoked access in the merge of `old` and `other`.
-    fn warn_of_missed_revocations(&self, old: &Map, other: &Map) {
-        // A node that is joining, or knows only its own key, has not been out of contact.
-        let files = match self.standing.is_attached && old.node_keys().count() != 1 {
-            true => &self.state.files,
-            false => &Map::default(),
-        };
-        let Some(names) = old.missed_users(other, &self.state.map, files) else {
-            return;
-        };
-        warn!(
-            "Deleted users were forgotten while nodes were out of contact, so a revocation from \
-             that time may have missed a user that is new or only declared in a file. Check ACL \
-             LIST on each node"
-        );
-        for name in names {
-            warn!(
-                "User '{name}' may have kept access that was revoked while nodes were out of \
-                 contact. Check it with ACL GETUSER"
-            );
-        }
-    }
-
-    /// Lets the map forget old deletions, if it has many.
-    pub(super) fn compact_settings(&mut self, is_convenient: bool) {
-        let map = &mut self.state.map;
-        if self.sizes.needs_compaction(map, is_convenient) {
-            let old = map.clone();
-            map.compact();
-            self.keep_needed_tombstones(&old);
-        }
-    }
-
-    /// Records again the forgotten deletions of users that this node's files would bring back.
-    fn keep_needed_tombstones(&mut self, old: &Map) {
-        let shared = self;
-        let (state, is_attached) = (&mut shared.state, shared.standing.is_attached);
-        let mut forgotten = old.differences(&state.map);
-        forgotten.retain(|key| is_attached && state.map.get(key).is_none());
-        for key in forgotten {
-            match state.files.value(&key) {
-                Some(_) => state.map.renew_tombstone(&key),
-                None => state.files.remove(&key),
-            }
-        }
-    }
 }

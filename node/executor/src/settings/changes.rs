@@ -7,6 +7,7 @@ use super::late_logins::note_author;
 use super::passwords::note_password;
 use super::sizes::Sizes;
 use super::transactions::finish_fetch;
+use super::{CONVERTING, drafts, merged};
 use crate::acl::Access;
 use crate::acl::refusal::Caller;
 use crate::connection::deferred_transaction::SavedOn;
@@ -50,11 +51,15 @@ fn command_digest(argv: &[&[u8]]) -> u32 {
 const UNCERTAIN_WITH_WRITES: &[u8] = b"-UNCERTAIN The transaction was executed, but its change of \
     users or settings is not saved. Repeat only that change; its writes may have taken effect\r\n";
 
+fn is_shared(ex: &Executor, verb: Verb, argv: &[&[u8]]) -> bool {
+    crate::acl::replicates_settings(ex)
+        && (verb != Verb::SetConfig || !shared_directives(argv).is_empty())
+}
+
 /// Handles a client's command. One that concerns all nodes goes through the control thread,
 /// except in a transaction, which is atomic: `EXEC` waits for the quorum before and after it.
 pub(super) fn change_settings(ex: &mut Executor, id: ConnId, verb: Verb, argv: &[&[u8]]) {
-    let is_shared = crate::acl::replicates_settings(ex)
-        && (verb != Verb::SetConfig || !shared_directives(argv).is_empty());
+    let is_shared = is_shared(ex, verb, argv);
     if let Some(feed) = ex.shared_settings.feed.as_ref().filter(|_| is_shared) {
         if feed.waiting() >= WAITING_MAX {
             return ex
@@ -113,6 +118,9 @@ pub(crate) fn finish_change(ex: &mut Executor, token: DeferredToken, outcome: &O
     }
     let (mut reply, mut closes) = (&outcome.reply[..], outcome.closes);
     let is_awaited = awaits_change(&ex.core, token);
+    if is_awaited && ex.shared_settings.drafts.remove_client(token.conn) {
+        reply = UNCERTAIN;
+    }
     if let Some((on, has_lost_access)) = ex.shared_settings.confirming.remove(&token.seq) {
         if is_awaited
             && !reply.is_empty()
@@ -151,6 +159,10 @@ fn run_change(
     {
         return Err(NOT_JOINED.into());
     }
+    let (is_shared, map) = (is_shared(ex, verb, argv), &ex.shared_settings.state.map);
+    if is_shared && map.is_closed() && !map.is_ordered() {
+        return Err(CONVERTING.into());
+    }
     let mut reply = b"+OK\r\n".to_vec();
     match verb {
         Verb::SetUser => {
@@ -162,13 +174,26 @@ fn run_change(
                 let exists = |name: &&[u8]| ex.access.users.find(name).is_some();
                 argv[2..].iter().all(exists).then_some(()).ok_or(full)
             })?;
+            let users = Vec::from_iter(
+                argv[2..]
+                    .iter()
+                    .map(|name| (name, describe_user(&ex.access, name))),
+            );
             reply.clear();
             write::int(&mut reply, acl::delete_users(ex, id, &argv[2..])?);
             // A user that is unknown here may exist in another node's file.
-            for names in argv[2..].chunks(DELETIONS_PER_CHECK) {
-                for name in names {
-                    record_user(ex, name, UserChange::default());
+            for users in users.chunks(DELETIONS_PER_CHECK) {
+                for (name, before) in users.iter().cloned() {
+                    record_user(
+                        ex,
+                        name,
+                        UserChange {
+                            before,
+                            ..UserChange::default()
+                        },
+                    );
                 }
+                drafts::compact(&mut ex.shared_settings, false);
                 ex.shared_settings.compact_settings(false);
             }
         }
@@ -179,6 +204,9 @@ fn run_change(
     if verb != Verb::SetConfig || shared_directives(argv).contains(&"requirepass") {
         revoke_removed_nodes(ex);
     }
+    if is_shared {
+        ex.shared_settings.drafts.add_client(id);
+    }
     note_author(ex, id);
     publish_settings(ex);
     Ok(reply)
@@ -186,11 +214,16 @@ fn run_change(
 
 fn check_room(ex: &mut Executor, argv: &[&[u8]]) -> Result<(), String> {
     let added: usize = argv.iter().map(|word| word.len()).sum();
-    let SharedSettings { state, sizes, .. } = &mut ex.shared_settings;
+    let SharedSettings {
+        state,
+        sizes,
+        drafts,
+        ..
+    } = &mut ex.shared_settings;
     // The deletions among the early changes are never forgotten.
     let early = Sizes::default().bytes(&state.early, true)
         + state.early.keys().map(Vec::len).sum::<usize>();
-    let shared = sizes.bytes(&state.map, ex.core.finalized.reaches_1_0());
+    let shared = sizes.bytes(drafts.latest(&state.map), ex.core.finalized.reaches_1_0());
     match crate::acl::replicates_settings(ex) && shared + early + added > MAP_BYTES_MAX {
         true => Err(format!(
             "ERR Replicated users and settings are limited to {MAP_BYTES_MAX} bytes"
@@ -233,8 +266,13 @@ fn set_and_record_directives(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
         check_room(ex, argv)?;
     }
     let before = describe_user(&ex.access, b"default");
+    let values = Vec::from_iter(
+        names
+            .into_iter()
+            .map(|name| (name, ex.core.config.get(name).into())),
+    );
     config::set_for_client(ex, id, argv)?;
-    for name in names {
+    for (name, old) in values {
         if name == "requirepass" {
             let change = UserChange {
                 before: before.clone(),
@@ -246,7 +284,7 @@ fn set_and_record_directives(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
             record_user(ex, b"default", change);
         } else {
             let value = Some(ex.core.config.get(name).into());
-            record_setting(ex, name.into(), Entry::unversioned(value));
+            record_setting(ex, name.into(), Some(old), Entry::unversioned(value));
         }
     }
     if !was_replicating {
@@ -261,9 +299,12 @@ pub(super) fn record_user(ex: &mut Executor, name: &[u8], change: UserChange) {
         ex.access.end_grace();
     }
     let (shared, key) = (&ex.shared_settings, user_key(name));
+    if crate::acl::replicates_settings(ex) && shared.state.map.is_ordered() {
+        return drafts::record_user(ex, name, change);
+    }
     let has_fetched = shared.state.map.get(&key).is_some_and(Entry::has_stamped);
     if crate::acl::replicates_settings(ex) && (shared.standing.is_attached || has_fetched) {
-        return share_user(ex, name, change);
+        return merged::share_user(ex, name, change);
     }
     if change.after.is_none() && shared.feed.is_some() {
         let deletion = ex.core.host.seed();
@@ -275,29 +316,7 @@ pub(super) fn record_user(ex: &mut Executor, name: &[u8], change: UserChange) {
         has_grace: change.has_grace,
         commands: change.commands,
     };
-    record_setting(ex, key, entry);
-}
-
-/// Adds a change of a user to the map, with the revocations that it implies.
-pub(super) fn share_user(ex: &mut Executor, name: &[u8], change: UserChange) {
-    let (shared, exists) = (&mut ex.shared_settings, change.after.is_some());
-    let (is_repeat, now) = (exists && change.before == change.after, ex.core.now);
-    let random = ex.core.host.seed();
-    for key in (shared.state.map).change_user(name, change, shared.writer, random) {
-        // Logins between a revocation and its repetition are late.
-        let earlier = shared.state.map.equal_revocations(name, &key);
-        let earlier = earlier.filter_map(|it| shared.time_of(it, now)).max();
-        let at_ms = earlier
-            .filter(|_| is_repeat)
-            .unwrap_or(now.mono_ms() as i64);
-        shared.revoked_at.insert(key, at_ms);
-    }
-    let map = &mut shared.state.map;
-    let interval = map.checkpoint_interval(ex.core.finalized.reaches_1_0());
-    map.add_checkpoint(name, shared.writer, interval);
-    if exists {
-        (ex.access.users).set_deletions(name, shared.state.map.deletions(name));
-    }
+    record_setting(ex, key, change.before, entry);
 }
 
 /// Revokes the keys of nodes that have left, so that a new password also locks those out. A
@@ -311,13 +330,16 @@ fn revoke_removed_nodes(ex: &mut Executor) {
         .map(|(login, _)| login)
         .filter(|login| !known.contains(*login));
     for login in removed.cloned().collect::<Vec<_>>() {
-        record_setting(ex, login, Entry::default());
+        record_setting(ex, login, None, Entry::default());
     }
 }
 
 /// Adds a local change to the map. A node that has not joined yet must not override the system:
 /// its changes get the lowest version, and in a cluster they are kept out of the map.
-fn record_setting(ex: &mut Executor, key: Vec<u8>, mut entry: Entry) {
+fn record_setting(ex: &mut Executor, key: Vec<u8>, before: Option<Vec<u8>>, mut entry: Entry) {
+    if crate::acl::replicates_settings(ex) && ex.shared_settings.state.map.is_ordered() {
+        return drafts::record(ex, key, before, entry);
+    }
     let is_attached = ex.shared_settings.standing.is_attached;
     if is_attached {
         entry.version = ex.core.now.unix_ms();
@@ -334,7 +356,7 @@ fn record_setting(ex: &mut Executor, key: Vec<u8>, mut entry: Entry) {
 impl SharedSettings {
     /// Returns the digests of the latest `ACL SETUSER` commands for a user.
     fn commands_of(&self, name: &[u8]) -> Vec<u32> {
-        let entry = self.state.map.get(&user_key(name));
+        let entry = self.drafts.latest(&self.state.map).get(&user_key(name));
         let commands = entry.map(|it| it.split_commands().0);
         commands.unwrap_or_default().to_vec()
     }

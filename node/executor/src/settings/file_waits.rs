@@ -236,6 +236,7 @@ impl SharedSettings {
 
     /// Forgets a closed client. Its files are still written.
     pub(crate) fn forget_client(&mut self, id: ConnId) {
+        self.drafts.remove_client(id);
         if let Some(change) = self.io.waiters.remove(&id).and_then(|it| it.held) {
             self.confirming.remove(&change.token.seq);
             if let Some(feed) = &self.feed {

@@ -2,9 +2,10 @@
 //! change like a command, and everything else in the files yields to the map.
 
 use super::apply::publish_settings;
-use super::changes::{record_user, share_user};
+use super::changes::record_user;
 use super::file_io::{self, Contents, Reads, Write};
 use super::rollback::check_reversible;
+use super::{drafts, merged};
 use crate::acl;
 use crate::acl::{Access, read_users};
 use crate::connection::ConnId;
@@ -134,6 +135,7 @@ pub(super) fn take_edits(ex: &mut Executor) {
         let is_replicating = acl::replicates_settings(ex);
         let state = &mut ex.shared_settings.state;
         let was_declared = state.files.value(&key).is_some();
+        let unread = state.files.clone();
         let reading = state.files.read(&key, values.value(&key), Parts::ALL);
         if reading.edited.is_empty() {
             if let Subject::User(name) = Subject::of(&key)
@@ -150,24 +152,38 @@ pub(super) fn take_edits(ex: &mut Executor) {
             continue;
         }
         state.early.remove(&key);
-        if is_replicating && state.map.get(&key).is_some() {
+        if !is_replicating || state.map.get(&key).is_none() {
+            continue;
+        }
+        if ex.core.config.yes("witness") && key.starts_with(b"maxmemory") {
+            // A limit that suits a node without data would make the data nodes evict theirs.
+            let shown = String::from_utf8_lossy(&key);
+            info!("'{shown}' was edited on a witness, which does not change other nodes");
+        } else if state.map.is_closed() {
+            state.files = unread;
+            ex.shared_settings.upkeep.edits.insert(key, reading.value);
+        } else {
             take_edit(ex, key, &reading);
         }
     }
     (ex.shared_settings).note_for_rollback(&ex.core, &ex.core.config, &values, |_| true);
 }
 
-fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
+pub(super) fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
     let map = &mut ex.shared_settings.state.map;
     let (current, shown) = (map.effective(&key), String::from_utf8_lossy(&key));
     if let Subject::User(name) = Subject::of(&key) {
         let Some(change) = change_by(map, name, reading, current, false) else {
             return;
         };
-        share_user(ex, name, change);
-    } else if ex.core.config.yes("witness") && key.starts_with(b"maxmemory") {
-        // A limit that suits a node without data would make the data nodes evict theirs.
-        return info!("'{shown}' was edited on a witness, which does not change other nodes");
+        if map.is_ordered() {
+            let mut all = Consequences::default();
+            drafts::set_user(ex, name, change.after.as_deref(), &mut all);
+            ex.access.after_users_change(&mut ex.core, None, &all);
+            record_user(ex, name, change);
+        } else {
+            merged::share_user(ex, name, change);
+        }
     } else {
         let default = || Some(replicated_directive(&key)?.default.into());
         let entry = Entry {
@@ -177,9 +193,12 @@ fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
         if entry.value == current {
             return;
         }
-        map.put(key.clone(), entry);
+        match map.is_ordered() {
+            true => drafts::record(ex, key.clone(), None, entry),
+            false => map.put(key.clone(), entry),
+        }
     }
-    info!("'{shown}' was edited in this node's files, and now applies to all nodes");
+    info!("'{shown}' was edited in this node's files, which changes it on all nodes");
 }
 
 /// Executes `ACL LOAD`.
@@ -209,8 +228,18 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
             _ => continue,
         };
         let (state, current) = (&mut ex.shared_settings.state, old.value(key).cloned());
-        let mut reading = state.files.read(key, new.value(key), Parts::ALL);
-        if !is_replicating || state.change(key).is_none() {
+        let mut files = state.files.clone();
+        let mut reading = files.read(key, new.value(key), Parts::ALL);
+        if is_replicating && state.map.is_ordered() {
+            drafts::open(ex)
+                .read
+                .insert(key.clone(), reading.value.clone());
+        } else {
+            state.files = files;
+        }
+        let shared = &ex.shared_settings;
+        if !is_replicating || shared.state.change(key).is_none() && !shared.drafts.has_changed(key)
+        {
             reading = Reading::of_new_file(new.value(key));
         }
         if is_replicating {
@@ -232,17 +261,12 @@ fn load_user(
     current: Option<Vec<u8>>,
     all: &mut Consequences,
 ) {
-    let map = &ex.shared_settings.state.map;
+    let map = ex
+        .shared_settings
+        .drafts
+        .latest(&ex.shared_settings.state.map);
     if let Some(change) = change_by(map, name, reading, current, true) {
-        let users = &mut ex.access.users;
-        match &change.after {
-            Some(rules) => {
-                let replaced = users.replace(ex.core.table, name, rules);
-                debug_assert!(replaced.is_ok(), "the rules come from a loaded user");
-                all.narrowed.extend(replaced.unwrap_or_default().narrowed);
-            }
-            None => all.gone.extend(users.delete(name)),
-        }
+        drafts::set_user(ex, name, change.after.as_deref(), all);
         record_user(ex, name, change);
     }
 }
@@ -271,6 +295,9 @@ pub(super) fn discard_superseded_edits(ex: &mut Executor, changed: &BTreeMap<Vec
     if let Some(Files { config, values }) = shared.read_files(&ex.core) {
         for (key, parts) in changed {
             (shared.state.files).read(key, values.value(key), *parts);
+            if let Some(edit) = shared.upkeep.edits.get_mut(key) {
+                *edit = values.value(key).cloned();
+            }
         }
         shared.note_for_rollback(&ex.core, &config, &values, |key| changed.contains_key(key));
         shared.publish(ex.core.now);
@@ -374,7 +401,7 @@ impl SharedSettings {
                     old.change(key).is_some() || before.is_some() || after.is_none()
                 }
                 Subject::Directive => true,
-                Subject::Revocation(_) | Subject::Horizon | Subject::Node => false,
+                Subject::Revocation(_) | Subject::Header | Subject::Node => false,
             };
             is_relevant.then(|| {
                 (

@@ -1,5 +1,4 @@
-//! The replicated map of users and directives. For each key, the entry with the highest version
-//! wins, so nodes that have merged the same entries in any order have the same map.
+//! The replicated map of users and directives.
 //!
 //! An entry is one line of text, quoted as in a configuration file:
 //!
@@ -9,7 +8,7 @@
 //!
 //! The age in milliseconds is not part of the entry. Releases without revocations ignore it.
 
-use super::tree::Tree;
+use super::Tree;
 use holdfast_config::{quote, split_bytes};
 use holdfast_ids::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +20,10 @@ pub const MAP_BYTES_MAX: usize = 4 << 20;
 pub(crate) const TAG_DIGITS: usize = 16;
 /// The key under which the map records which deletions it has forgotten.
 pub(crate) const HORIZON: &[u8] = b"forgotten deletions";
+/// The key of the map's [`Order`](super::Order).
+pub(crate) const ORDER: &[u8] = b"order";
+/// Logical versions start above any Unix time in milliseconds.
+pub(crate) const FIRST_VERSION: u64 = 1 << 50;
 
 /// What a key of the map names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +32,8 @@ pub enum Subject<'a> {
     User(&'a [u8]),
     /// Something that this user has lost. See [`super::revocations`].
     Revocation(&'a [u8]),
-    /// See [`super::horizon`].
-    Horizon,
+    /// [`HORIZON`] or [`ORDER`].
+    Header,
     /// The value is the hash of the node's key. The whole map key is the name of its login.
     Node,
     /// A directive, or a kind of entry from a later version.
@@ -45,8 +48,8 @@ impl Subject<'_> {
             Subject::Revocation(&rest[..rest.len().saturating_sub(TAG_DIGITS + 1)])
         } else if key.starts_with(b"node ") {
             Subject::Node
-        } else if key == HORIZON {
-            Subject::Horizon
+        } else if key == HORIZON || key == ORDER {
+            Subject::Header
         } else {
             Subject::Directive
         }
@@ -61,7 +64,7 @@ pub fn user_key(name: &[u8]) -> Vec<u8> {
 pub(super) fn users_of(keys: &[Vec<u8>]) -> BTreeSet<&[u8]> {
     let names = keys.iter().filter_map(|key| match Subject::of(key) {
         Subject::User(name) | Subject::Revocation(name) => Some(name),
-        Subject::Horizon | Subject::Node | Subject::Directive => None,
+        Subject::Header | Subject::Node | Subject::Directive => None,
     });
     names.collect()
 }
@@ -74,15 +77,15 @@ pub fn node_login(node: NodeId) -> String {
 /// The latest change of one key. The derived order decides between concurrent changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Entry {
-    /// Exceeds the previous version. For users it is a logical clock, and otherwise at least the
-    /// Unix time in milliseconds.
+    /// The revision of the change. In a merged map, it is a logical clock for users, and otherwise
+    /// at least the Unix time in milliseconds.
     pub version: u64,
     /// `None` records a deletion.
     pub value: Option<Vec<u8>>,
     /// Whether the passwords that this entry replaces stay valid briefly on other nodes.
     pub has_grace: bool,
     /// Digests of the latest `ACL SETUSER` commands, which identify a repetition at another node.
-    /// [`super::revocations`] and [`super::edits`] keep further numbers here, because it is the
+    /// [`super::merged`] and [`super::edits`] keep further numbers here, because it is the
     /// one list that every release preserves.
     pub commands: Vec<u32>,
 }
@@ -109,7 +112,7 @@ impl Entry {
 
 impl Map {
     pub fn is_empty(&self) -> bool {
-        self.0.len() == 0
+        self.0.is_empty()
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&Entry> {
@@ -129,6 +132,21 @@ impl Map {
     pub fn node_keys(&self) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         let nodes = self.0.range(b"node ".into()..b"node!".into());
         nodes.filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
+    }
+
+    /// Returns the version at which the map last forgot deletions.
+    pub(crate) fn floor(&self) -> u64 {
+        self.get(HORIZON).map_or(FIRST_VERSION, |it| it.version)
+    }
+
+    /// Returns the version up to which it has forgotten them, which is the previous floor.
+    pub(super) fn horizon(&self) -> Option<u64> {
+        std::str::from_utf8(self.value(HORIZON)?).ok()?.parse().ok()
+    }
+
+    /// Returns whether `other` may have forgotten deletions that this map has never had.
+    pub(crate) fn is_far_behind(&self, other: &Map) -> bool {
+        other.horizon() > Some(self.floor())
     }
 
     /// Records a change. It supersedes the current entry even if this node's clock is behind.
@@ -217,6 +235,27 @@ impl Map {
         text
     }
 
+    /// Encodes the entries that are not in `base`, an empty line, and the entries of `base` whose
+    /// keys are gone.
+    pub(super) fn encode_since(&self, base: &Map, age_ms: impl Fn(&[u8]) -> Option<u64>) -> String {
+        let keys = self.differences(base);
+        let gone = keys.iter().filter(|key| self.get(key).is_none());
+        format!(
+            "{}\n{}",
+            self.encode_keys(&keys, age_ms),
+            base.encode_keys(gone, |_| None)
+        )
+    }
+
+    /// The inverse of [`Map::encode_since`] this map. Returns `None` if the text is malformed.
+    pub(super) fn patched(&self, text: &str) -> Option<Received> {
+        let (mut map, mut lines) = (self.clone(), text.lines());
+        let changed = Received::decode(lines.by_ref().take_while(|it| !it.is_empty()))?;
+        map.0.overlay(&changed.map.0);
+        Map::decode(lines)?.keys().for_each(|key| map.remove(key));
+        Some(Received { map, ..changed })
+    }
+
     /// Returns `None` if a line is malformed.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Map> {
         Some(Received::decode(lines)?.map)
@@ -224,6 +263,16 @@ impl Map {
 }
 
 impl Received {
+    /// Returns a map whose differences from `base` have just been committed.
+    pub(super) fn fresh(map: Map, base: &Map) -> Received {
+        let ages = map
+            .differences(base)
+            .into_iter()
+            .map(|key| (key, 0))
+            .collect();
+        Received { map, ages }
+    }
+
     /// Returns `None` if a line is malformed.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Received> {
         let mut received = Received::default();

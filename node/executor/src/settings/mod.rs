@@ -7,19 +7,19 @@ pub(crate) mod acl_command;
 mod apply;
 mod certificates;
 mod changes;
-mod checkpoints;
 mod comparable;
 pub(crate) mod config_command;
+mod copies;
+mod drafts;
 mod edits;
 mod file_io;
 mod file_waits;
 mod files;
-mod horizon;
 mod late_logins;
+mod log;
 mod map;
-mod missed;
-#[cfg(test)]
-mod models;
+mod merged;
+mod order;
 mod passwords;
 pub(crate) mod requests;
 mod revocations;
@@ -29,10 +29,8 @@ mod scope;
 mod sizes;
 mod snapshot;
 mod state;
-#[cfg(test)]
-mod tests;
 mod transactions;
-mod tree;
+mod upkeep;
 
 pub(crate) use apply::{merge_settings, restore_settings, set_settings_standing};
 pub(crate) use changes::{execute_change, finish_change};
@@ -44,15 +42,17 @@ pub(crate) use passwords::{lacks_primaryauth, note_password, stale_passwords};
 pub(crate) use transactions::fetch_settings;
 
 pub(crate) use edits::{Parts, Reading};
+pub use holdfast_shard::tree::Tree;
+pub use log::{LogView, Proposal};
 pub(crate) use map::{Entry, Subject};
 pub use map::{MAP_BYTES_MAX, Map, Received, node_login, user_key};
+pub use order::Order;
 pub(crate) use revocations::{Intent, Revoked, UserChange};
 pub(crate) use rules::Rules;
 pub(crate) use scope::{is_shared_change, shared_directives};
 pub use snapshot::{Digest, Edition, Snapshot};
 pub use state::State;
 pub(crate) use state::values_of;
-pub use tree::Tree;
 
 use crate::connection::OwnedArgv;
 use crate::connection::auth::Login;
@@ -60,8 +60,9 @@ use crate::connection::deferred_transaction::SavedOn;
 use crate::core::control::DeferredToken;
 use crate::core::host::Now;
 use holdfast_acl::UserId;
-use holdfast_ids::NodeId;
+use holdfast_ids::{NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 
@@ -87,6 +88,7 @@ pub(crate) enum Verb {
 }
 
 /// A command that waits until this node has fetched the latest settings from a quorum.
+#[derive(Clone)]
 pub struct Change {
     pub token: DeferredToken,
     pub(crate) verb: Verb,
@@ -111,8 +113,11 @@ impl Change {
 }
 
 /// The reply if a change has been executed, but has not reached a quorum.
-pub const UNCERTAIN: &[u8] = b"-UNCERTAIN The change is in effect on this node, but a quorum has \
-    not saved it. Repeat the command\r\n";
+pub const UNCERTAIN: &[u8] = b"-UNCERTAIN The change may take effect, but a quorum has not \
+    confirmed it. Repeat the command\r\n";
+
+/// The error for a change between the end of the merge and the start of the order.
+pub const CONVERTING: &str = "TRYAGAIN Users and settings are being converted; nothing was changed";
 
 /// The reply if a file has been written, but the node's record of its contents has not.
 pub const UNRECORDED: &[u8] = b"-UNCERTAIN The file was written, but this node could not record \
@@ -145,6 +150,8 @@ pub struct Standing {
     /// Whether the node belongs to a server or cluster, possibly as its only member.
     pub is_attached: bool,
     pub arrival: Arrival,
+    /// The durable shard that owns slot 0.
+    pub first_shard: Option<ShardId>,
     /// Whether the node has fetched the changes from before its start, or found no node to ask.
     pub has_caught_up: bool,
     /// All other nodes that it knows.
@@ -162,6 +169,8 @@ pub struct Feed {
     pub requested: Notify,
     /// Set while the files are read after a change. The snapshot that follows has their record.
     pub is_reading_files: watch::Sender<bool>,
+    /// Whether the node has changes to commit for which no client may be waiting.
+    pub needs_upkeep: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -175,6 +184,14 @@ impl Feed {
 
     pub fn take_changes(&self) -> VecDeque<Change> {
         std::mem::take(&mut lock(&self.changes))
+    }
+
+    /// Takes only the changes that transactions have executed.
+    pub fn take_executed(&self) -> VecDeque<Change> {
+        let mut changes = lock(&self.changes);
+        let (executed, rest) = changes.drain(..).partition(Change::is_executed);
+        *changes = rest;
+        executed
     }
 
     pub(crate) fn waiting(&self) -> usize {
@@ -194,6 +211,11 @@ pub(crate) struct SharedSettings {
     pub feed: Option<Arc<Feed>>,
     pub state: State,
     sizes: sizes::Sizes,
+    drafts: drafts::Drafts,
+    upkeep: upkeep::Upkeep,
+    /// What the node has received about its users during `replicate-settings no`.
+    postponed: BTreeMap<Vec<u8>, apply::News>,
+    pub log: log::Log,
     pub standing: Standing,
     /// A random number that distinguishes this process's revocations from all others.
     pub writer: u64,

@@ -55,7 +55,9 @@ pub(crate) fn note_password(ex: &mut Executor, user: &[u8], password: &[u8]) {
 }
 
 fn is_user_replicated(ex: &Executor, user: &[u8]) -> bool {
-    acl::replicates_settings(ex) && ex.shared_settings.state.change(&user_key(user)).is_some()
+    let (shared, key) = (&ex.shared_settings, user_key(user));
+    acl::replicates_settings(ex)
+        && (shared.state.change(&key).is_some() || shared.drafts.has_changed(&key))
 }
 
 /// Returns whether `CONFIG SET` has changed a directive since the file was written.

@@ -2,7 +2,8 @@
 
 use crate::core::control::DeferredToken;
 use crate::mailbox::requests;
-use crate::settings::{Change, Feed, Outcome, Standing};
+use crate::settings::{Change, Feed, LogView, Outcome, Proposal, Standing};
+use holdfast_ids::NodeId;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -18,6 +19,12 @@ requests! { ex:
     /// Like [`RefreshConfig`], if the next report depends on the passwords in the files.
     CheckPasswords() -> Option<oneshot::Receiver<()>> { super::passwords::check_passwords(ex) }
     MergeSettings(map: super::Received) -> () { super::merge_settings(ex, map) }
+    CloseMergedSettings() -> () { super::log::close_map(ex) }
+    ReadLoggedSettings() -> Option<LogView> { super::log::read(ex) }
+    LogSettings(proposal: Proposal) -> Option<oneshot::Receiver<()>> { super::log::propose(ex, proposal) }
+    DraftUpkeep(keys: Vec<(NodeId, Vec<u8>)>) -> () { super::upkeep::perform(ex, keys) }
+    ProposeDraft() -> Option<String> { super::drafts::propose(ex) }
+    ConcludeDraft(is_committed: bool) -> () { super::drafts::conclude(ex, is_committed) }
     ExecuteChange(change: Change) -> Outcome { super::execute_change(ex, &change) }
     FinishChange(token: DeferredToken, outcome: Outcome) -> () { super::finish_change(ex, token, &outcome) }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Sizes {
     values: usize,
     /// The revocations of existing users.
     revoked: usize,
-    /// The revocations above the [floor](super::horizon).
+    /// The revocations above the [floor](Map::floor).
     recent: usize,
 }
 
@@ -70,7 +70,7 @@ impl Sizes {
         self.values + self.revoked.saturating_sub(allowance)
     }
 
-    /// Returns whether the map has enough recent revocations for [`Map::compact`].
+    /// Returns whether the map has enough recent revocations to forget the older deletions.
     pub fn needs_compaction(&mut self, map: &Map, is_convenient: bool) -> bool {
         self.follow(map);
         match is_convenient {

@@ -2,9 +2,9 @@
 //! their differences from an earlier copy.
 
 use super::LONG_AGO;
+use super::Tree;
 use super::map::{Entry, Map, Received};
 use super::state::State;
-use super::tree::Tree;
 use crate::core::host::Now;
 use holdfast_acl::PasswordHash;
 use holdfast_engine::sha1::sha1;
@@ -90,11 +90,8 @@ impl Edition {
     /// Rebuilds another node's map from [`Snapshot::message_since`] this edition. Returns `None` if
     /// the text is malformed.
     pub fn patch(&self, text: &str) -> Option<(Edition, Received)> {
-        let (mut map, mut lines) = (self.map.clone(), text.lines());
-        let changed = Received::decode(lines.by_ref().take_while(|it| !it.is_empty()))?;
-        map.0.overlay(&changed.map.0);
-        Map::decode(lines)?.keys().for_each(|key| map.remove(key));
-        Some((self.next(map.clone()), Received { map, ..changed }))
+        let received = self.map.patched(text)?;
+        Some((self.next(received.map.clone()), received))
     }
 }
 
@@ -153,13 +150,11 @@ impl Snapshot {
         self.state.map.encode_with(|key| self.age_ms_at(key, now))
     }
 
-    /// Encodes the entries that are not in `base`, an empty line, and the entries of `base` whose
-    /// keys are gone.
+    /// Like [`Snapshot::message`], for the differences from `base`.
     pub fn message_since(&self, base: &Edition, now: Instant) -> String {
-        let (map, keys) = (&self.state.map, self.state.map.differences(&base.map));
-        let changed = map.encode_keys(&keys, |key| self.age_ms_at(key, now));
-        let gone = keys.iter().filter(|key| map.get(key).is_none());
-        format!("{changed}\n{}", base.map.encode_keys(gone, |_| None))
+        self.state
+            .map
+            .encode_since(&base.map, |key| self.age_ms_at(key, now))
     }
 
     /// Returns the digest that release 1.0 uses.

@@ -13,9 +13,9 @@
 //! Releases that do not know a prefix read its entries as values of the files, and drop them.
 
 use super::Arrival;
+use super::Tree;
 use super::map::{Entry, Map, Received, Subject, user_key};
-use super::tree::Tree;
-use holdfast_acl::Users;
+use holdfast_acl::{PasswordHash, Users};
 use holdfast_config::{Config, DIRECTIVES, is_replicated};
 
 const OWN: &[u8] = b"own ";
@@ -83,6 +83,11 @@ impl State {
         format!("{}\n{}{early}{settled}", self.node_key, files.encode())
     }
 
+    /// Returns the value with which the map registers this node's key.
+    pub fn key_hash(&self) -> Vec<u8> {
+        PasswordHash::of(self.node_key.as_bytes()).to_hex().into()
+    }
+
     /// Returns the keys that commands have changed.
     pub fn changed_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.map.keys().chain(self.early.keys())
@@ -114,7 +119,11 @@ impl State {
         self.early.retain(|key| self.map.get(key).is_none());
         self.is_early_local =
             !self.early.is_empty() && (self.is_early_local || arrival == Arrival::Joiner);
-        if arrival == Arrival::Founder && is_replicating && !self.is_early_local {
+        if arrival == Arrival::Founder
+            && is_replicating
+            && !self.is_early_local
+            && !self.map.is_closed()
+        {
             self.map.merge(std::mem::take(&mut self.early));
         }
         for key in early.keys().filter(|key| self.map.get(key).is_some()) {

@@ -1,5 +1,6 @@
 //! Tests for replicated users, in which the test takes the place of the control thread.
 
+mod drafts;
 mod rollback;
 
 use super::Test;

@@ -88,6 +88,7 @@ mod search_cluster;
 mod sentinel;
 mod sentinel_port;
 mod sessions;
+mod settings_order;
 mod shared_settings;
 mod slow_primary;
 mod stalled_files;

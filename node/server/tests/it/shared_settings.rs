@@ -241,6 +241,8 @@ fn shards_keep_working_together_after_the_password_was_rotated() {
     check(&cluster, &[a, b], "AUTH old", "OK");
     wait(&mut cluster, &[a, b], "AUTH new", "OK");
 
+    // The conversion of a new cluster's map needs both shards.
+    cluster.wait_log(a, "now orders the changes");
     // One shard misses the end of the rotation, and both restart with their old files.
     cluster.kill(b);
     check(&cluster, &[a], "AUTH new; ACL SETUSER default <old", "OK");

@@ -76,6 +76,12 @@ impl Replica {
         record: &SlotRecord,
     ) -> Result<Applied, SlotError> {
         let applied = self.slots.apply(record)?;
+        // A rebuilt log may lack changes, and a shard that releases all slots may leave its cluster.
+        let has_left =
+            matches!(record, SlotRecord::Unassign { .. }) && self.slots.owned().is_empty();
+        if self.state.settings.is_active && (has_left || matches!(record, SlotRecord::Rebuilt)) {
+            self.state.settings.fence();
+        }
         if let Some(history) = &mut self.state.history {
             history.on_record(index, record, &self.slots);
         }

@@ -28,7 +28,7 @@ struct Pin {
 
 impl Pin {
     fn index(&self) -> u64 {
-        self.content.as_ref().map_or(0, |it| it.last.index)
+        self.content.as_ref().map_or(0, |it| it.0.last.index)
     }
 }
 

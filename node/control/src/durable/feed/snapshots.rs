@@ -7,9 +7,9 @@ use holdfast_feed::{FETCH_BYTES, FeedError, Snapshot, Which};
 use holdfast_ids::SlotRanges;
 use holdfast_raft_log::SnapshotInfo;
 use holdfast_raft_log::disk::OpenMode;
-use holdfast_rdb::{Event, RdbReader, RdbVersion, RdbWriter, ReadOptions};
+use holdfast_rdb::{Event, RdbReader, RdbVersion, RdbWriter, ReadOptions, crc64};
 use holdfast_shard::fields::{
-    AUX_CONTAINS, AUX_EMPTIED, AUX_POSITION, AUX_SLOTS, from_hex, ranges_from_text,
+    AUX_CONTAINS, AUX_EMPTIED, AUX_POSITION, AUX_SETTINGS, AUX_SLOTS, from_hex, ranges_from_text,
 };
 use holdfast_shard::replica::Replica;
 use holdfast_shard::state::ShardState;
@@ -21,9 +21,56 @@ use tokio::time::{Instant, sleep};
 const TAIL_BYTES: [u64; 5] = [16 << 10, 256 << 10, 4 << 20, 32 << 20, 256 << 20];
 /// The RDB opcode of an auxiliary field.
 const AUX: u8 = 0xfa;
+const EOF: u8 = 0xff;
 
 /// A snapshot's file, or `None` for the empty data with which the log began.
-pub type Content = Option<SnapshotInfo>;
+pub type Content = Option<(SnapshotInfo, Mask)>;
+
+/// Blanks the last field of a file if it has the settings, so that password hashes stay out of
+/// archives. A field of the same length with zeros takes its place.
+#[derive(Clone, Default)]
+pub struct Mask {
+    /// The number of bytes that it replaces at the end of the file.
+    len: u64,
+    /// The bytes before and after the zeros.
+    head: Vec<u8>,
+    end: Vec<u8>,
+}
+
+impl Mask {
+    fn of(trailer: &[u8]) -> Option<Mask> {
+        let mut head = [&[AUX, AUX_SETTINGS.len() as u8], AUX_SETTINGS.as_bytes()].concat();
+        let start = trailer.windows(head.len()).position(|it| it == head)?;
+        let (old, checksum) = trailer[start..].split_last_chunk()?;
+        // The name `-`, and the marker of a length with 32 bits.
+        head = vec![AUX, 1, b'-', 0x80];
+        head.extend(((old.len() - head.len() - 5) as u32).to_be_bytes());
+        let mut new = head.clone();
+        new.resize(old.len() - 1, 0);
+        new.push(EOF);
+        // The CRC is linear, and 0 stands for none.
+        let checksum = match u64::from_le_bytes(*checksum) {
+            0 => 0,
+            sum => sum ^ crc64(old) ^ crc64(&new),
+        };
+        let end = [&[EOF][..], &checksum.to_le_bytes()].concat();
+        Some(Mask {
+            len: (trailer.len() - start) as u64,
+            head,
+            end,
+        })
+    }
+
+    /// Masks `bytes`, which `rest` further bytes follow in the file.
+    fn apply(&self, bytes: &mut [u8], rest: u64) {
+        for (byte, from_end) in bytes.iter_mut().rev().zip(rest..self.len) {
+            let in_head = self.head.get((self.len - 1 - from_end) as usize);
+            *byte = *in_head
+                .or(self.end.iter().nth_back(from_end as usize))
+                .unwrap_or(&0);
+        }
+    }
+}
 
 fn empty_file() -> Vec<u8> {
     let mut writer = RdbWriter::new(RdbVersion::V80);
@@ -42,6 +89,7 @@ struct Trailer {
     slots: Option<ShardSlots>,
     emptied: Option<SlotRanges>,
     state: ShardState,
+    mask: Mask,
 }
 
 impl Trailer {
@@ -63,6 +111,7 @@ impl Trailer {
                 AUX_CONTAINS => trailer.contains = Some(str::from_utf8(&value).ok()?.parse().ok()?),
                 AUX_SLOTS => trailer.slots = ShardSlots::decode(&from_hex(&value)?).ok(),
                 AUX_EMPTIED => trailer.emptied = ranges_from_text(&value),
+                AUX_SETTINGS => trailer.mask = Mask::of(&tail[start..])?,
                 _ => trailer.state.load_field(&name, &value).ok()?,
             }
         }
@@ -114,12 +163,12 @@ impl Feed {
             .chain(self.group.snapshots().into_iter().map(Some))
         {
             let described = match &content {
-                None if floor == 0 => self.describe_empty().await.map(Some),
+                None if floor == 0 => self.describe_empty().await.map(|it| Some((it, None))),
                 Some(info) if info.last.index >= floor => self.describe(info).await,
                 _ => continue,
             };
             match described {
-                Ok(Some(it)) if it.position.index >= first => usable.push((it, content)),
+                Ok(Some(it)) if it.0.position.index >= first => usable.push(it),
                 Ok(_) | Err(FeedError::TooOld(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -149,19 +198,20 @@ impl Feed {
     }
 
     /// Returns `None` if the file is unreadable, or an early version wrote it without all fields.
-    async fn describe(&self, info: &SnapshotInfo) -> Result<Option<Snapshot>> {
+    async fn describe(&self, info: &SnapshotInfo) -> Result<Option<(Snapshot, Content)>> {
         let Some(Trailer {
             contains,
             slots: Some(slots),
             emptied: Some(emptied),
             state,
+            mask,
         }) = self.trailer(info).await
         else {
             return Ok(None);
         };
         let index = contains.unwrap_or(info.last.index);
         self.reach(index).await?;
-        Ok(Some(Snapshot {
+        let snapshot = Snapshot {
             id: 0,
             len: info.len,
             position: self.end_of(index).await?,
@@ -169,7 +219,8 @@ impl Feed {
             clock_ms: state.history.and_then(|it| it.clock_ms),
             slots: Arc::new(slots),
             emptied,
-        }))
+        };
+        Ok(Some((snapshot, Some((info.clone(), mask)))))
     }
 
     async fn trailer(&self, info: &SnapshotInfo) -> Option<Trailer> {
@@ -188,7 +239,14 @@ impl Feed {
 
     pub async fn fetch(&self, id: u64, offset: u64) -> Result<Vec<u8>> {
         match self.shard.readers.renew(id) {
-            Some(Some(info)) => self.read_file(&info, offset, FETCH_BYTES).await,
+            Some(Some((info, mask))) => {
+                let mut bytes = self.read_file(&info, offset, FETCH_BYTES).await?;
+                mask.apply(
+                    &mut bytes,
+                    info.len.saturating_sub(offset).saturating_sub(FETCH_BYTES),
+                );
+                Ok(bytes)
+            }
             Some(None) => {
                 let mut file = empty_file();
                 Ok(file.split_off(offset.min(file.len() as u64) as usize))
@@ -219,6 +277,23 @@ impl Feed {
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn readers_get_a_valid_file_without_the_settings() {
+        let mut writer = RdbWriter::new(RdbVersion::V80);
+        writer.aux(AUX_POSITION, b"5");
+        writer.aux(AUX_SETTINGS, b"secret");
+        writer.finish();
+        let mut file = writer.take();
+        let mask = Trailer::parse(&file).unwrap().mask;
+        for (chunk, rest) in file.rchunks_mut(7).zip((0..).step_by(7)) {
+            mask.apply(chunk, rest);
+        }
+        assert!(!file.windows(6).any(|it| it == b"secret"));
+        assert_eq!(Trailer::parse(&file).unwrap().mask.len, 0);
+        let (body, checksum) = file.split_last_chunk().unwrap();
+        assert_eq!(crc64(body), u64::from_le_bytes(*checksum));
+    }
 
     #[test]
     fn only_the_last_and_complete_trailer_counts() {

@@ -8,8 +8,9 @@
 //! revocations that it covers, also when a stale node sends them again. A change that wins without
 //! having seen an active checkpoint may have missed any of them, so the user loses all access.
 
-use super::map::{Entry, Map, user_key};
-use super::revocations::{Revoked, keys_of, writer_id};
+use super::stamps::writer_id;
+use crate::settings::map::{Entry, Map, user_key};
+use crate::settings::revocations::{Revoked, keys_of};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! A forgotten name looks like an unused one, so failing closed would delete all new users. The
 //! result is therefore only logged.
 
-use super::map::{HORIZON, Map, Subject, user_key};
+use crate::settings::map::{HORIZON, Map, Subject, user_key};
 use holdfast_acl::PasswordHash;
 use std::collections::BTreeSet;
 

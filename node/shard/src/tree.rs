@@ -83,11 +83,15 @@ fn compare<V: Clone + PartialEq>(a: &Link<V>, b: &Link<V>, keys: &mut Vec<Vec<u8
 }
 
 impl<V> Tree<V> {
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.len
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn get(&self, key: &[u8]) -> Option<&V> {
         let mut node = self.root.as_ref()?;
         loop {
             node = match key.cmp(&node.item.0) {
@@ -98,11 +102,11 @@ impl<V> Tree<V> {
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &V)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &V)> {
         self.iter_from(Vec::new())
     }
 
-    pub(crate) fn range(&self, keys: Range<Vec<u8>>) -> impl Iterator<Item = (&Vec<u8>, &V)> {
+    pub fn range(&self, keys: Range<Vec<u8>>) -> impl Iterator<Item = (&Vec<u8>, &V)> {
         self.iter_from(keys.start)
             .take_while(move |it| *it.0 < keys.end)
     }
@@ -126,7 +130,7 @@ impl<V> Tree<V> {
 }
 
 impl<V: Clone + PartialEq> Tree<V> {
-    pub(crate) fn insert(&mut self, key: Vec<u8>, value: V) {
+    pub fn insert(&mut self, key: Vec<u8>, value: V) {
         let (below, old, above) = split(self.root.take(), &key);
         let node = Node {
             priority: BuildHasherDefault::<DefaultHasher>::new().hash_one(&key),
@@ -138,7 +142,7 @@ impl<V: Clone + PartialEq> Tree<V> {
         self.len += usize::from(old.is_none());
     }
 
-    pub(crate) fn remove(&mut self, key: &[u8]) {
+    pub fn remove(&mut self, key: &[u8]) {
         if self.get(key).is_some() {
             let (below, _, above) = split(self.root.take(), key);
             self.root = join(below, above);
@@ -147,14 +151,14 @@ impl<V: Clone + PartialEq> Tree<V> {
     }
 
     /// Inserts all items of `other`.
-    pub(crate) fn overlay(&mut self, other: &Tree<V>) {
+    pub fn overlay(&mut self, other: &Tree<V>) {
         for (key, value) in other.iter() {
             self.insert(key.clone(), value.clone());
         }
     }
 
     /// Returns, in order, the keys whose values differ or that only one tree has.
-    pub(crate) fn differences(&self, other: &Tree<V>) -> Vec<Vec<u8>> {
+    pub fn differences(&self, other: &Tree<V>) -> Vec<Vec<u8>> {
         let mut keys = Vec::new();
         compare(&self.root, &other.root, &mut keys);
         keys

@@ -15,8 +15,9 @@
 //! commands  DIGEST... | created 2 | forgotten 2 | low half of the entry's version 1
 //! ```
 
-use super::map::{Entry, HORIZON, Map, Subject, user_key, users_of};
-use super::revocations::{FIRST_VERSION, LEAP, Revoked, keys_of};
+use super::stamps::LEAP;
+use crate::settings::map::{Entry, HORIZON, Map, Subject, user_key, users_of};
+use crate::settings::revocations::{Revoked, keys_of};
 
 /// The distance of a new floor from the highest version. It keeps the changes of an absent node
 /// below the floor.
@@ -32,7 +33,7 @@ struct Lineage {
 
 impl Entry {
     /// Splits a user's commands into the digests and the trailer, which earlier releases lack.
-    pub(super) fn split_commands(&self) -> (&[u32], Option<&[u32; 5]>) {
+    pub(crate) fn split_commands(&self) -> (&[u32], Option<&[u32; 5]>) {
         match self.commands.split_last_chunk() {
             Some((digests, trailer)) if self.has_stamped() => (digests, Some(trailer)),
             _ => (&self.commands, None),
@@ -53,19 +54,6 @@ impl Entry {
 }
 
 impl Map {
-    pub(crate) fn floor(&self) -> u64 {
-        self.get(HORIZON).map_or(FIRST_VERSION, |it| it.version)
-    }
-
-    pub(super) fn horizon(&self) -> Option<u64> {
-        std::str::from_utf8(self.value(HORIZON)?).ok()?.parse().ok()
-    }
-
-    /// Returns whether `other` may have forgotten deletions that this map has never had.
-    pub(crate) fn is_far_behind(&self, other: &Map) -> bool {
-        other.horizon() > Some(self.floor())
-    }
-
     /// Returns the trailer for a change. If `is_continued`, the user exists before and after it.
     pub(super) fn trailer(&self, key: &[u8], version: u64, is_continued: bool) -> Vec<u32> {
         let (created, forgotten) = match (self.get(key).map(Entry::lineage), is_continued) {

@@ -1,7 +1,7 @@
 //! Tests of how changes of users merge, and of which changes a node's files make.
 
-use super::sizes::Sizes;
-use super::*;
+use crate::settings::sizes::Sizes;
+use crate::settings::*;
 use proptest::prelude::*;
 
 const KEY: &[u8] = b"user u";

@@ -2,8 +2,8 @@
 
 use super::{Merging, Rule};
 use crate::settings::map::HORIZON;
-use crate::settings::revocations::LEAP;
-use crate::settings::tests::change_of;
+use crate::settings::merged::stamps::LEAP;
+use crate::settings::merged::tests::change_of;
 use crate::settings::{Entry, Map, Rules, Subject, user_key};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

@@ -1,0 +1,188 @@
+//! Makes the shard that owns slot 0 the one that orders changes. One procedure converts a merged
+//! map, moves the role, and replaces a lost or rebuilt shard.
+//!
+//! 1. The primary surveys all nodes, and stops if the next step would fail.
+//! 2. It has the primary of every other shard commit a fence, and then fetches each node's map.
+//! 3. It commits the latest map with the next epoch, unless its own log was fenced meanwhile.
+//!
+//! A fenced log takes no more changes, so step 2 finds all committed ones. Of two shards that take
+//! over at once, each fences the other before its step 3, so at most one stays active. After a crash,
+//! the next primary starts again.
+//!
+//! A merged map is closed before step 2, which then also needs a majority of each shard. A merged
+//! change is acknowledged by such a majority, with open maps, so one of its nodes supplies it.
+//!
+//! ```text
+//! description  SHARD ; VOTER... ; DATA-NODE...    from a primary, with the nodes that it knows
+//!              none                               from a node without a shard
+//! ```
+
+use super::Replicator;
+use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
+use super::wire::Kind;
+use holdfast_executor::requests::CloseMergedSettings;
+use holdfast_executor::settings::{LogView, Proposal};
+use holdfast_ids::{NodeId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+const NO_SHARD: &str = "none";
+
+fn list(nodes: impl Iterator<Item = NodeId>) -> String {
+    Vec::from_iter(nodes.map(|it| it.to_string())).join(" ")
+}
+
+fn nodes_in(list: &str) -> BTreeSet<NodeId> {
+    list.split(' ')
+        .filter_map(|it| NodeId::parse(it.as_bytes()))
+        .collect()
+}
+
+fn silence(node: &NodeId, shard: &ShardId) -> String {
+    format!(
+        "shard {shard} of node {node} does not respond. Start its nodes, or CLUSTER FORGET them"
+    )
+}
+
+impl Replicator {
+    pub(super) fn describe_shard(&self, log: Option<LogView>) -> String {
+        let groups = self.groups();
+        match groups
+            .iter()
+            .find(|it| log.is_some_and(|log| log.shard == it.shard()))
+        {
+            None if groups.is_empty() => NO_SHARD.into(),
+            None => String::new(),
+            Some(group) => {
+                let voters = group.status().members.into_iter().filter(|it| it.voter);
+                let known = list(self.data_nodes().into_keys());
+                format!(
+                    "{};{};{known}",
+                    group.shard(),
+                    list(voters.map(|it| it.member.name))
+                )
+            }
+        }
+    }
+
+    /// Returns the other data nodes of a cluster.
+    fn data_nodes(&self) -> BTreeMap<NodeId, ShardId> {
+        match self.is_cluster() {
+            true => self.links.settings_view().shards.clone(),
+            false => BTreeMap::new(),
+        }
+    }
+
+    async fn survey(self: Arc<Self>, node: NodeId) -> io::Result<(Session, String)> {
+        let mut session = self.clone().open(node).await?;
+        let text = self.ask(&mut session, Kind::Survey, "").await;
+        Ok((session, text.map_err(io::Error::other)?))
+    }
+
+    async fn fence(self: Arc<Self>, mut session: Session) -> io::Result<(Session, String)> {
+        // With a closed map, the node reads its log even after the fence.
+        session = self.clone().push(session).await?;
+        let text = self
+            .ask(&mut session, Kind::Fence, "")
+            .await
+            .map_err(io::Error::other)?;
+        Ok((self.sync(session).await?, text))
+    }
+
+    /// Checks that no shard outside `answers` can have a change.
+    fn check_answers(&self, log: LogView, answers: &[(Session, String)]) -> Result<(), String> {
+        let (view, own) = (self.links.settings_view(), self.describe_shard(Some(log)));
+        let answers = answers.iter().filter(|it| !it.0.abstains());
+        let mut texts = BTreeMap::from_iter(answers.clone().map(|it| (it.0.node, it.1.as_str())));
+        texts.insert(view.me, &own);
+        let saved = answers.filter(|it| it.0.confirms()).map(|it| it.0.node);
+        let saved = BTreeSet::from_iter(saved.chain([view.me]));
+        let mut shards = BTreeSet::new();
+        for text in texts.values() {
+            let [shard, voters, known] = Vec::from_iter(text.split(';'))[..] else {
+                continue;
+            };
+            let voters = nodes_in(voters);
+            if !self.map().is_ordered() && (&voters & &saved).len() * 2 <= voters.len() {
+                return Err(format!("a majority of shard {shard} has not saved them"));
+            }
+            if let Some(node) = nodes_in(known)
+                .difference(&view.others)
+                .find(|it| **it != view.me)
+            {
+                return Err(format!(
+                    "its primary does not know node {node}, as shard {shard} does"
+                ));
+            }
+            shards.extend(ShardId::parse(shard.as_bytes()));
+        }
+        let mut missing = self.data_nodes();
+        missing.retain(|node, shard| !shards.contains(shard) && texts.get(node) != Some(&NO_SHARD));
+        missing
+            .first_key_value()
+            .map_or(Ok(()), |(node, shard)| Err(silence(node, shard)))
+    }
+
+    async fn try_take_over(self: &Arc<Self>, log: LogView) -> Result<LogView, String> {
+        let view = self.links.settings_view();
+        let reachable = view
+            .reachable
+            .iter()
+            .filter_map(|node| view.shards.get(node));
+        let reachable = BTreeSet::from_iter(reachable.chain([&log.shard]));
+        if let Some((node, shard)) = self
+            .data_nodes()
+            .iter()
+            .find(|it| !reachable.contains(it.1))
+        {
+            return Err(silence(node, shard));
+        }
+        let surveys = self
+            .peers(&view)
+            .into_iter()
+            .map(|node| self.clone().survey(node));
+        let answers = Exchanges::start(2 * EXCHANGE_LIMIT, surveys).all().await;
+        self.check_answers(log, &answers)?;
+
+        self.executor
+            .run(CloseMergedSettings())
+            .await
+            .map_err(|it| it.to_string())?;
+        let fences = answers.into_iter().map(|it| self.clone().fence(it.0));
+        let fencing = Exchanges::start(3 * self.time_limit(), fences);
+        if !self.map().is_ordered() && !self.save().await {
+            return Err("its primary cannot save them".into());
+        }
+        let answers = fencing.all().await;
+        self.check_answers(log, &answers)?;
+
+        let log = self
+            .commit(Proposal::TakeOver {
+                sequence: log.sequence,
+            })
+            .await;
+        let log = log.ok_or("its log has not committed them")?;
+        tracing::info!(
+            "Shard {} now orders the changes of users and settings",
+            log.shard
+        );
+        let pushes = answers.into_iter().map(|it| self.clone().push(it.0));
+        Exchanges::start(EXCHANGE_LIMIT, pushes);
+        Ok(log)
+    }
+
+    /// Takes over if that is due, and returns the new state of the log. The caller has the turn.
+    pub(super) async fn take_over(self: &Arc<Self>, log: LogView) -> Result<LogView, String> {
+        if log.order.is_some() || !log.owns_first_slot || self.first_shard() != Some(log.shard) {
+            return Ok(log);
+        }
+        let failed = |why| {
+            format!(
+                "Shard {} cannot take over users and settings: {why}",
+                log.shard
+            )
+        };
+        self.try_take_over(log).await.map_err(failed)
+    }
+}

@@ -1,0 +1,211 @@
+//! A primary's access to the [settings in its shard's log](holdfast_shard::settings), which has one
+//! line of the map per key.
+
+use super::apply::{merge_settings, publish_settings};
+use super::map::ORDER;
+use super::{Entry, MAP_BYTES_MAX, Map, Order, Received, Tree, merged};
+use crate::core::Core;
+use crate::executor::Executor;
+use bytes::Bytes;
+use holdfast_ids::ShardId;
+use holdfast_raft_log::LeadershipId;
+use holdfast_raft_log::injected_bugs::injected;
+use holdfast_shard::entry::Level;
+use holdfast_shard::settings::{FENCE, write};
+use tokio::sync::oneshot;
+
+/// Keeps an entry below the size at which the log would depose its leader.
+const ENTRY_BYTES_MAX: usize = 15 * MAP_BYTES_MAX;
+
+/// What a primary finds in its log.
+#[derive(Clone, Copy)]
+pub struct LogView {
+    pub shard: ShardId,
+    pub owns_first_slot: bool,
+    /// See [`holdfast_shard::settings::Table::sequence`].
+    pub sequence: u64,
+    /// The latest place in the order, if this shard orders the changes.
+    pub order: Option<Order>,
+}
+
+/// What a primary can commit.
+pub enum Proposal {
+    /// Changes nothing. Its commit proves that the primary has applied all earlier changes.
+    Barrier,
+    /// Stops this shard from ordering changes.
+    Fence,
+    /// Continues the order in this shard from this node's map, unless [`LogView::sequence`] has
+    /// changed. A merged map is converted.
+    TakeOver { sequence: u64 },
+    /// Any node's draft, unless another change has preceded it.
+    Draft(String),
+}
+
+struct Waiter {
+    leadership: LeadershipId,
+    mark: u64,
+    /// The line of [`ORDER`] that a write leaves, unless it is void.
+    expected: Option<Vec<u8>>,
+    done: oneshot::Sender<()>,
+}
+
+#[derive(Default)]
+pub(crate) struct Log {
+    /// The log's table as last read, and the map that it encodes.
+    lines: Tree<Vec<u8>>,
+    map: Map,
+    waiters: Vec<Waiter>,
+}
+
+impl Log {
+    /// Notifies the proposers whose entries have taken effect, and drops those that have failed.
+    pub fn on_applied(&mut self, core: &Core) {
+        for waiter in std::mem::take(&mut self.waiters) {
+            let replica = core.shard.journal.quorum().map(|it| it.replica());
+            let Some(replica) = replica.filter(|it| it.serving() == Some(waiter.leadership)) else {
+                continue;
+            };
+            let order = replica.state().settings.values.get(ORDER);
+            if !replica.is_settled(waiter.mark) {
+                self.waiters.push(waiter);
+            } else if waiter.expected.is_none_or(|it| Some(&it) == order) {
+                // The proposer may have timed out.
+                let _ = waiter.done.send(());
+            }
+        }
+    }
+
+    fn follow(&mut self, lines: &Tree<Vec<u8>>) -> Option<()> {
+        for key in lines.differences(&self.lines) {
+            match lines.get(&key) {
+                Some(line) => self
+                    .map
+                    .0
+                    .overlay(&Map::decode(str::from_utf8(line).ok()?.lines())?.0),
+                None => self.map.remove(&key),
+            }
+        }
+        self.lines = lines.clone();
+        Some(())
+    }
+}
+
+/// Brings this node's map up to date with its log. Returns `None` unless the node is a primary whose
+/// log can hold settings.
+pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
+    let (journal, shared) = (&ex.core.shard.journal, &mut ex.shared_settings);
+    let replica = journal.quorum()?.replica();
+    if !ex.core.leads() || replica.level() < Level::SETTINGS || !shared.standing.is_attached {
+        return None;
+    }
+    let (table, own) = (&replica.state().settings, &shared.state.map);
+    shared.log.follow(&table.values)?;
+    let logged = shared.log.map.order();
+    let mut view = LogView {
+        shard: replica.slots().shard(),
+        owns_first_slot: replica.slots().owns(0) || ex.core.settings.mode.is_durable_server(),
+        sequence: table.sequence,
+        order: logged.filter(|_| table.is_active),
+    };
+    // An inactive table may date from a cluster that this node has left.
+    let is_relevant = |logged: Order| match own.order() {
+        Some(own) if own.lineage == logged.lineage => own < logged,
+        Some(_) => table.is_active,
+        None => table.is_active || own.is_closed(),
+    };
+    if logged.is_some_and(is_relevant) {
+        let received = Received::fresh(shared.log.map.clone(), own);
+        merge_settings(ex, received);
+    }
+    view.order = view
+        .order
+        .filter(|_| ex.shared_settings.state.map.order() == logged);
+    Some(view)
+}
+
+/// Ends the changes of a merged map on this node, and on each node that merges its map.
+pub(super) fn close_map(ex: &mut Executor) {
+    let map = &mut ex.shared_settings.state.map;
+    if !map.is_closed() {
+        map.put(ORDER.into(), Entry::default());
+        publish_settings(ex);
+    }
+}
+
+fn next_epoch(own: &Map, shard: ShardId, id: u64) -> Map {
+    let (mut map, last) = match own.order() {
+        Some(last) => (own.clone(), last),
+        None => {
+            let (map, revision) = merged::convert(own);
+            (
+                map,
+                Order {
+                    lineage: id,
+                    epoch: 0,
+                    shard,
+                    revision,
+                    id,
+                },
+            )
+        }
+    };
+    map.set_order(Order {
+        epoch: last.epoch.saturating_add(1),
+        shard,
+        id,
+        ..last
+    });
+    map
+}
+
+/// Proposes an entry. The receiver resolves once it has taken effect.
+pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::Receiver<()>> {
+    let encode = |log: &Log, sequence, map: Map| {
+        let line = |key: &Vec<u8>| map.encode_keys([key], |_| None).into_bytes();
+        let keys = map.differences(&log.map);
+        let change = write(sequence, keys.iter().map(|key| (key, line(key))));
+        let is_valid = change.len() <= ENTRY_BYTES_MAX && map.order().is_some();
+        is_valid.then(|| (change.into(), Some(line(&ORDER.into()))))
+    };
+    let (change, expected) = match proposal {
+        Proposal::Barrier => (Bytes::new(), None),
+        Proposal::Fence => (FENCE, None),
+        Proposal::TakeOver { sequence } => {
+            let shard = ex.core.shard.journal.quorum()?.replica().slots().shard();
+            let own = Some(&ex.shared_settings.state.map).filter(|it| it.is_closed())?;
+            encode(
+                &ex.shared_settings.log,
+                sequence,
+                next_epoch(own, shard, ex.core.host.seed()),
+            )?
+        }
+        Proposal::Draft(text) => {
+            let (view, (base, text)) = (read(ex)?, text.split_once('\n')?);
+            view.order
+                .filter(|it| base.parse() == Ok(it.id) || injected("stale_draft_committed"))?;
+            let log = &ex.shared_settings.log;
+            encode(log, view.sequence, log.map.patched(text)?.map)?
+        }
+    };
+    let journal = ex.core.shard.journal.quorum_mut()?;
+    let proposal = journal.replica_mut().propose_settings(change)?;
+    let (leadership, mark) = (proposal.leadership, journal.replica().mark());
+    journal.send(proposal);
+    let (waiters, (done, result)) = (&mut ex.shared_settings.log.waiters, oneshot::channel());
+    waiters.retain(|it| !it.done.is_closed());
+    waiters.push(Waiter {
+        leadership,
+        mark,
+        expected,
+        done,
+    });
+    Some(result)
+}
+
+#[cfg(madsim)]
+impl Executor {
+    /// Returns whether this node has stopped merging users and settings.
+    pub fn has_closed_settings(&self) -> bool {
+        self.shared_settings.state.map.is_closed()
+    }
+}

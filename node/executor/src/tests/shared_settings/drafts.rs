@@ -1,0 +1,95 @@
+//! Tests for changes of an ordered map, in which the test also takes the place of the log.
+
+use super::{Server, Test, attach, fetch, finish};
+use crate::mailbox::Ask;
+use crate::requests::{ConcludeDraft, ProposeDraft};
+use crate::settings::{self, Feed, Received};
+
+/// Delivers the map with this revision and these entries.
+fn receive(t: &mut Test, revision: u64, lines: &str) {
+    let text = format!(
+        "order {} 0 '' '1 1 {:040} 1'\n{lines}",
+        (1 << 50) + revision,
+        0
+    );
+    settings::merge_settings(&mut t.ex, Received::decode(text.lines()).expect("a map"));
+}
+
+fn commit(server: &mut Server, feed: &Feed, command: &str) {
+    let client = server.connect(0);
+    server.ask(client, &format!("{command}\n"));
+    let ex = &mut server.nodes[0].t.ex;
+    assert_ne!(
+        settings::execute_change(ex, &feed.take_changes()[0]).reply[0],
+        b'-'
+    );
+    ProposeDraft().execute(ex).expect("a draft");
+    ConcludeDraft(true).execute(ex);
+}
+
+#[test]
+fn a_draft_is_undone_unless_it_becomes_the_next_map() {
+    const ANN: &str = "'user ann' 1 0 '' on";
+    for result in [Some(true), Some(false), None] {
+        let mut server = Server::new();
+        let (feed, client) = (attach(&mut server.nodes[0].t), server.connect(0));
+        receive(&mut server.nodes[0].t, 2, ANN);
+        server.ask(
+            client,
+            "MULTI\nACL DELUSER ann\nACL SETUSER bob\nCONFIG SET lfu-decay-time 7\nEXEC\n",
+        );
+        let t = &mut server.nodes[0].t;
+        fetch(t, &feed);
+        ProposeDraft().execute(&mut t.ex).expect("a draft");
+        // An earlier map changes nothing, and a draft is neither saved nor sent.
+        receive(t, 1, "");
+        assert!(!feed.latest().state_text().contains("bob"));
+        match result {
+            Some(is_committed) => ConcludeDraft(is_committed).execute(&mut t.ex),
+            None => receive(t, 3, ANN),
+        }
+        finish(t, &feed, true);
+        let (users, is_kept) = (&t.ex.access.users, result == Some(true));
+        assert_eq!(
+            [b"ann", b"bob"].map(|it| users.find(it).is_some()),
+            [!is_kept, is_kept]
+        );
+        assert_eq!(t.ex.core.config.get("lfu-decay-time") == "7", is_kept);
+        assert_eq!(server.ask(client, "").starts_with("-UNCERTAIN"), !is_kept);
+    }
+}
+
+#[test]
+fn revocations_and_deletions_are_bounded() {
+    let mut server = Server::new();
+    let feed = attach(&mut server.nodes[0].t);
+    receive(&mut server.nodes[0].t, 1, "");
+    let len = || feed.latest().state.map.keys().count();
+    for round in 0..100 {
+        commit(
+            &mut server,
+            &feed,
+            &format!("ACL SETUSER ann resetpass >{round}"),
+        );
+    }
+    assert_eq!(len(), 66);
+    for round in 0..30 {
+        commit(&mut server, &feed, &format!("ACL DELUSER {round:050000}"));
+    }
+    assert!(len() < 80 && feed.latest().state.map.value(b"user ann").is_some());
+}
+
+#[test]
+fn a_file_does_not_restore_a_user_whose_deletion_is_forgotten() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let declare = |t: &mut Test| t.ex.access.users.set(t.ex.core.table, b"ann", &[]).unwrap();
+    declare(t);
+    let feed = attach(t);
+    receive(t, 1, "'user ann' 1 0 ''");
+    receive(t, 2, "");
+    let saved = settings::State::decode(feed.latest().state_text().lines()).unwrap();
+    declare(t);
+    settings::restore_settings(&mut t.ex, Default::default(), saved);
+    assert!(t.ex.access.users.find(b"ann").is_none());
+}

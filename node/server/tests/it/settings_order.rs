@@ -1,0 +1,172 @@
+//! Tests that one shard's log orders the changes of users, and that this role moves.
+
+use crate::harness::{Cluster, NodeRef};
+use crate::shared_settings::{check, reply, restart, wait};
+use std::fs;
+
+fn shard_of(cluster: &Cluster, node: NodeRef) -> String {
+    cluster
+        .client(node)
+        .info("durability", "durability_shard")
+        .unwrap()
+}
+
+fn saved(cluster: &Cluster, node: NodeRef) -> String {
+    fs::read_to_string(cluster.node_dir(node).join("raft/settings")).unwrap_or_default()
+}
+
+/// Waits until `nodes` have saved a map that the shard of `member` orders.
+fn wait_for_role(cluster: &mut Cluster, nodes: &[NodeRef], member: NodeRef) {
+    let shard = shard_of(cluster, member);
+    cluster.wait("the shard to take over", |cluster| {
+        nodes.iter().all(|node| {
+            let text = saved(cluster, *node);
+            text.lines()
+                .rfind(|it| it.starts_with("\"order\""))
+                .is_some_and(|it| it.contains(&shard))
+        })
+    });
+}
+
+/// Starts three shards of one node each. The first has only slot 0.
+fn three_shards(directive: &str) -> (Cluster, [NodeRef; 3]) {
+    let mut cluster = Cluster::new().common("durability quorum").common(directive);
+    let all = [(); 3].map(|()| cluster.add_node(&["cluster-allow-replica-migration no"]));
+    cluster.start_all();
+    cluster.meet_all();
+    for (node, (first, last)) in all.into_iter().zip([(0, 0), (1, 1), (2, 16383)]) {
+        cluster.add_slots(node, first, last);
+    }
+    cluster.wait_healthy();
+    (cluster, all)
+}
+
+#[test]
+fn concurrent_restrictions_all_remain() {
+    let (mut cluster, all @ [a, ..]) = three_shards("durability-timeout 20000");
+    wait_for_role(&mut cluster, &all, a);
+    for round in 0..5 {
+        check(&cluster, &[a], &format!("ACL SETUSER u{round} +@all"), "OK");
+        let mut clients = all.map(|node| cluster.client(node));
+        let (user, rules) = (format!("u{round}"), ["-get", "-set", "-del"]);
+        for (client, rule) in clients.iter_mut().zip(rules) {
+            client
+                .send(&["ACL", "SETUSER", &user, rule].map(str::as_bytes))
+                .unwrap();
+        }
+        for (client, rule) in clients.iter_mut().zip(rules) {
+            assert_eq!(client.receive().unwrap().as_bytes(), Some(&b"OK"[..]));
+            wait(&mut cluster, &all, &format!("ACL GETUSER {user}"), rule);
+        }
+    }
+}
+
+#[test]
+fn logins_outlast_the_shard_and_its_role_can_be_reassigned() {
+    let (mut cluster, all @ [a, b, c]) = three_shards("");
+    wait_for_role(&mut cluster, &all, a);
+    let (shard, id) = (shard_of(&cluster, a), cluster.id(a));
+    cluster.kill(b);
+    wait(&mut cluster, &[c], "ACL SETUSER ann on >pw", "OK");
+    cluster.kill(a);
+    restart(&mut cluster, &[c]);
+    wait(&mut cluster, &[c], "AUTH ann pw", "OK");
+    wait(&mut cluster, &[c], "ACL DELUSER ann", &shard);
+    check(&cluster, &[c], "MULTI; ACL DELUSER ann; EXEC", &shard);
+
+    // The successor waits for the only surviving copy of the change.
+    cluster.kill(c);
+    cluster.start(b);
+    wait(&mut cluster, &[b], &format!("CLUSTER FORGET {id}"), "OK");
+    wait(&mut cluster, &[b], "CLUSTER ADDSLOTS 0", "OK");
+    wait(
+        &mut cluster,
+        &[b],
+        "ACL SETUSER ann >more",
+        "does not respond",
+    );
+    cluster.start(c);
+    wait(&mut cluster, &[b], "ACL SETUSER ann >more", "OK");
+    wait(&mut cluster, &[b, c], "AUTH ann more", "OK");
+    check(&cluster, &[b, c], "AUTH ann pw", "OK");
+}
+
+#[test]
+fn the_role_follows_slot_0() {
+    let (mut cluster, all @ [a, b, c]) = three_shards("");
+    for (round, (from, to)) in [(a, b), (b, a), (a, c)].into_iter().enumerate() {
+        let migrate = format!(
+            "CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {}",
+            cluster.id(to)
+        );
+        wait(&mut cluster, &[from], &migrate, "OK");
+        wait(
+            &mut cluster,
+            &[from],
+            &format!("ACL SETUSER ann ~{round}"),
+            "OK",
+        );
+        wait_for_role(&mut cluster, &all, to);
+    }
+    cluster.kill(a);
+    wait(&mut cluster, &[b], "ACL SETUSER ann ~3", "OK");
+    wait(&mut cluster, &[b, c], "ACL GETUSER ann", "~0 ~1 ~2 ~3");
+}
+
+#[test]
+fn finalization_converts_the_merged_map() {
+    let (mut cluster, all @ [a, b, c]) = three_shards("debug-format-level 10");
+    wait(&mut cluster, &[b], "ACL SETUSER ann on >old >kept", "OK");
+    wait(&mut cluster, &all, "AUTH ann old", "OK");
+    // Each shard makes a change that the others miss.
+    all.into_iter().for_each(|node| cluster.kill(node));
+    for (node, change) in [
+        (a, "CONFIG SET lfu-decay-time 7"),
+        (b, "ACL SETUSER ann <old"),
+        (c, "ACL SETUSER ann <kept >new"),
+    ] {
+        cluster.configure(node, "debug-format-level 0");
+        cluster.start(node);
+        wait(&mut cluster, &[node], change, "OK");
+        cluster.kill(node);
+        assert!(!saved(&cluster, node).contains("\"order\""));
+    }
+    cluster.start_all();
+    wait(&mut cluster, &[c], "HOLDFAST FINALIZE", "OK");
+    wait_for_role(&mut cluster, &all, a);
+    check(&cluster, &all, "CONFIG GET lfu-decay-time", "7");
+    wait(&mut cluster, &[c], "ACL SETUSER ann >last", "OK");
+    restart(&mut cluster, &all);
+    wait(&mut cluster, &all, "AUTH ann last", "OK");
+    wait(&mut cluster, &all, "AUTH ann old", "WRONGPASS");
+    check(&cluster, &all, "AUTH ann kept", "WRONGPASS");
+}
+
+#[test]
+fn the_log_and_its_snapshots_have_the_users() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["durability quorum"]);
+    cluster.start(node);
+    cluster.add_slots(node, 0, 16383);
+    wait_for_role(&mut cluster, &[node], node);
+    wait(&mut cluster, &[node], "ACL SETUSER ann on >one", "OK");
+    let index = cluster
+        .client(node)
+        .info("durability", "durability_log_applied")
+        .unwrap();
+    cluster.wait("a snapshot", |it| {
+        reply(it, node, &format!("HOLDFAST LOG SNAPSHOT SINCE {index}"));
+        it.client(node)
+            .info("durability", "durability_log_snapshot")
+            .unwrap()
+            != "-"
+    });
+    wait(&mut cluster, &[node], "ACL SETUSER bob on >two", "OK");
+    cluster.kill(node);
+    for name in ["raft/settings", "raft/settings.copy"] {
+        fs::remove_file(cluster.node_dir(node).join(name)).unwrap();
+    }
+    cluster.spawn(node);
+    wait(&mut cluster, &[node], "AUTH bob two", "OK");
+    check(&cluster, &[node], "AUTH ann one", "OK");
+}
