@@ -99,6 +99,7 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("read_before_applied", Subject::Server),
     ("confirmation_reused", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
+    ("stale_draft_committed", Subject::Shapes),
     ("lost_session", Subject::Forwarding),
     ("recovered_for_neighbour", Subject::Forwarding),
     ("missing_fence", Subject::Forwarding),

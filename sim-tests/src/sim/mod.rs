@@ -37,6 +37,7 @@ pub mod steps;
 mod strikes;
 mod unchecked;
 mod upgrades;
+mod users;
 mod watch;
 pub mod workload;
 pub mod world;

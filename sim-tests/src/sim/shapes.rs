@@ -18,7 +18,7 @@ mod verify;
 use super::cluster_client::{Clients, PORT};
 use super::node_subject::OBJECTS;
 use super::world::{Medium, World};
-use super::{expiries, workload};
+use super::{expiries, users, workload};
 use crate::disk::Faults;
 use crate::plan::{Fault, SLOW_SYNC_US};
 use crate::rng::Rng;
@@ -87,8 +87,16 @@ pub async fn play(world: World, clients: Clients, root: Rng) {
             rng,
         )));
     }
+    let users = users::Workload {
+        world: &world,
+        clients: &clients,
+        members: || Vec::from_iter(run.stable.borrow().clone()),
+    };
     let (last, expected, ()) = tokio::join!(
-        run.change_shapes(root.derive("shapes", 0)),
+        users.check_during(
+            run.change_shapes(root.derive("shapes", 0)),
+            root.derive("users", 0)
+        ),
         settings::change(&run, root.derive("settings", 0)),
         world.play(async |fault| run.operate(fault).await),
     );

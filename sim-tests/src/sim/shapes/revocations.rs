@@ -94,7 +94,6 @@ pub async fn check(run: &Run, desired: &Desired, mut rng: Rng) {
 
 async fn play(run: &Run, desired: &Desired, user: &str, rng: &mut Rng) -> Result<(), String> {
     let machines = Vec::from_iter(desired.machines());
-    // A whole shard has a quorum of its own. A single node changes users in transactions only.
     let mut side = Vec::from_iter(rng.pick(&desired.shards).machines());
     if desired.shards.len() == 1 {
         side = vec![*rng.pick(&side)];
