@@ -7,16 +7,18 @@
 
 use crate::bus::BusNode;
 use crate::membership::id_files;
-use crate::reply::reply;
+use crate::reply::{encode, reply};
 use crate::settings::{Env, Settings};
+use crate::shared_settings::Replicator;
 use holdfast_cluster_bus::UpgradeStage::{self, Finalized, Installed, New, Old, Reversible};
 use holdfast_cluster_bus::{Bus, UpgradeStages};
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_ids::{NodeId, SLOTS};
-use holdfast_raft_log::Group;
+use holdfast_raft_log::{Group, spawn};
 use holdfast_shard::entry::Level;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
@@ -116,7 +118,13 @@ impl Upgrade {
     }
 
     /// Moves to the next stages if their conditions hold, and answers `HOLDFAST FINALIZE`.
-    pub async fn advance(&mut self, env: &Env, group: Option<&Group>, node: Option<&mut BusNode>) {
+    pub async fn advance(
+        &mut self,
+        env: &Env,
+        group: Option<&Group>,
+        node: Option<&mut BusNode>,
+        replicator: Option<&Arc<Replicator>>,
+    ) {
         let (before, mut refusal) = (self.stage(), None);
         // The newest step comes first, so that a refused request finalizes nothing.
         for step in self
@@ -142,12 +150,28 @@ impl Upgrade {
             }
         }
         for token in std::mem::take(&mut self.requests) {
-            let text = match &refusal {
-                None => "+OK\r\n".into(),
-                Some(why) => format!("-ERR Cannot finalize the upgrade: {why}\r\n"),
-            };
-            reply(&env.executor, token, text.into_bytes());
+            let (executor, result) = (
+                env.executor.clone(),
+                conclude(refusal.clone(), replicator.cloned()),
+            );
+            spawn(async move { reply(&executor, token, encode(result.await)) });
         }
+    }
+}
+
+/// Returns the result of `HOLDFAST FINALIZE`, which includes the conversion of users and settings.
+async fn conclude(
+    refusal: Option<String>,
+    replicator: Option<Arc<Replicator>>,
+) -> Result<(), String> {
+    match (refusal, replicator) {
+        (Some(why), _) => Err(format!("ERR Cannot finalize the upgrade: {why}")),
+        (None, None) => Ok(()),
+        (None, Some(replicator)) => replicator.await_conversion().await.map_err(|why| {
+            format!(
+                "TRYAGAIN The upgrade is final, but users and settings are not converted. {why}"
+            )
+        }),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::announced::Announced;
 use crate::differences::unify_users;
 use crate::lock::Operation;
 use crate::remnants::Remnants;
-use crate::report::{LogReport, Member, NodeReport, Peer};
+use crate::report::{LogReport, Member, NodeReport, Peer, SettingsRole};
 use crate::report::{join_address, listed_address, slot_set, split_address};
 use crate::{Condition, Observation, Reported};
 use holdfast_ids::SlotSet;
@@ -385,6 +385,12 @@ impl Cluster {
 
     pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
         self.nodes.values().filter_map(|node| node.report.as_ref())
+    }
+
+    /// Returns the latest holder of the role that any node knows.
+    pub(crate) fn settings_role(&self) -> Option<&SettingsRole> {
+        let roles = self.reports().filter_map(|it| it.settings_role.as_ref());
+        roles.max_by_key(|it| it.epoch)
     }
 
     pub(crate) fn reports_mut(&mut self) -> impl Iterator<Item = &mut NodeReport> {

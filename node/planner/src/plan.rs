@@ -105,6 +105,7 @@ pub fn is_drained(shape: &Shape, cluster: &Cluster) -> bool {
             && matched.omitted().all(|it| {
                 (shape.force || !it.log.awaits_archive)
                     && removal::awaited_reader(&matched, it).is_none()
+                    && removal::check_settings_moved(&matched, &it.id).is_ok()
                     && removal::shared_witness(&matched, it).is_none()
             })
             && slots::all_served(&matched).is_ok()

@@ -106,10 +106,30 @@ pub struct NodeReport {
     pub lacks_primaryauth: bool,
     /// The enabled users that a new node would not receive from this one, such as those in files.
     pub local_users: Vec<String>,
+    /// `None` if the node shares no users and settings, or its release only merges them.
+    pub settings_role: Option<SettingsRole>,
     /// Whether `maxmemory` has a replicated value. `None` if the node does not replicate settings.
     pub is_maxmemory_shared: Option<bool>,
     /// The latest operation that has locked this node.
     pub operation: Option<Operation>,
+}
+
+/// Which shard orders the changes of users and settings, as far as one node knows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SettingsRole {
+    /// Increases whenever a shard takes over.
+    pub epoch: u64,
+    pub shard: String,
+    /// Why the node's own shard cannot take over.
+    pub obstacle: Option<String>,
+}
+
+impl SettingsRole {
+    /// Returns whether no shard has the role yet.
+    pub fn is_merged(&self) -> bool {
+        self.epoch == 0
+    }
 }
 
 /// Consecutive failed attempts to open a link.

@@ -9,13 +9,14 @@ mod copies;
 mod failover;
 mod hosts;
 mod nodes;
+mod settings_role;
 mod shards;
 mod system;
 #[cfg(test)]
 mod tests;
 mod unlisted;
 
-use crate::cluster::{Cluster, Shard};
+use crate::cluster::{Cluster, Shard, short_id};
 use crate::report::{Ranges, Usage};
 use crate::{Condition, Reported};
 use holdfast_ids::SLOTS;
@@ -37,6 +38,8 @@ pub struct Status {
     /// Data nodes by shard with the primary first, then witnesses, then nodes without a shard.
     pub nodes: Vec<NodeStatus>,
     pub migrations: Vec<MigrationStatus>,
+    /// The name of the shard that orders the changes of users and settings, if one does.
+    pub settings_shard: Option<String>,
     /// The running or interrupted operation.
     pub operation: Option<OperationStatus>,
     /// The most severe first.
@@ -207,6 +210,7 @@ impl Status {
             problems.extend(shards::problems(&view));
             problems.extend(nodes.iter().flat_map(|node| nodes::problems(&view, node)));
             problems.extend(system::problems(&view, operation.as_ref()));
+            problems.extend(settings_role::problem(&view));
             problems.extend(hosts::overcommitted(cluster));
             problems.extend(failover::problems(&view));
         }
@@ -218,6 +222,7 @@ impl Status {
         let describe = |shard: &&Shard| shards::describe(&view, shard, &problems);
         let shards = Vec::from_iter(view.shards.iter().map(describe));
         let served = shards.iter().filter(|it| it.is_serving).map(|it| it.slots);
+        let role = cluster.settings_role().filter(|it| !it.is_merged());
         let mut status = Status {
             verdict: Verdict::of(problems.iter()),
             headline: String::new(),
@@ -226,6 +231,7 @@ impl Status {
             shards,
             nodes,
             migrations: system::migrations(cluster),
+            settings_shard: role.map(|it| short_id(&it.shard).into()),
             operation,
             problems,
         };

@@ -21,7 +21,7 @@ pub use log::{Context, Entry as LogEntry, Event, Log, Why};
 pub use password::PasswordHash;
 pub use selector::{Request, Selector};
 pub use user::{RuleError, User};
-pub use users::{Consequences, FileError, Reach, UserId, Users, is_name};
+pub use users::{Consequences, FileError, Overlay, Reach, UserId, Users, is_name};
 
 use holdfast_engine::Acl;
 

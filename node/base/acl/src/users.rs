@@ -1,5 +1,9 @@
 //! The table of ACL users.
 
+mod overlay;
+
+pub use overlay::Overlay;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_engine::{Key, KeyFilter};
@@ -72,6 +76,8 @@ pub struct Users {
     /// The users that are enabled and need no password.
     open: BTreeSet<UserId>,
     history: History,
+    /// What the [`Overlay`] in the table has replaced.
+    covered: Option<Overlay>,
 }
 
 impl Users {
@@ -86,6 +92,7 @@ impl Users {
             restricted: 0,
             open: BTreeSet::new(),
             history: History::default(),
+            covered: None,
         };
         users.add(default_user(commands));
         users
@@ -107,21 +114,27 @@ impl Users {
             self.next += 1;
             UserId(self.next - 1)
         });
+        self.note_change(user.name());
+        self.remove(user.name());
+        self.insert(id, user);
+        id
+    }
+
+    fn insert(&mut self, id: UserId, user: User) {
         self.names.insert(user.name().into(), id);
-        self.history.push(user.name());
-        self.remove(id);
         self.restricted += usize::from(!user.is_unrestricted());
         if user.is_enabled() && user.needs_no_password() {
             self.open.insert(id);
         }
         self.users.insert(id, user);
-        id
     }
 
-    fn remove(&mut self, id: UserId) {
-        let old = self.users.remove(&id);
-        self.restricted -= usize::from(old.is_some_and(|it| !it.is_unrestricted()));
+    fn remove(&mut self, name: &[u8]) -> Option<(UserId, User)> {
+        let id = self.names.remove(name)?;
+        let user = self.users.remove(&id)?;
+        self.restricted -= usize::from(!user.is_unrestricted());
         self.open.remove(&id);
+        Some((id, user))
     }
 
     /// Returns the changes since the previous call with this cursor.
@@ -315,9 +328,8 @@ impl Users {
     pub fn delete(&mut self, name: &[u8]) -> Option<UserId> {
         let id = self.names.get(name).copied();
         let id = id.filter(|id| *id != UserId::DEFAULT)?;
-        self.names.remove(name);
-        self.history.push(name);
-        self.remove(id);
+        self.note_change(name);
+        self.remove(name);
         Some(id)
     }
 
@@ -328,7 +340,7 @@ impl Users {
             self.deletions.retain(|it, _| self.names.contains_key(it));
         }
         if !deletions.is_empty() {
-            self.history.push(name);
+            self.note_change(name);
             self.deletions.insert(name.into(), deletions);
         }
     }

@@ -191,6 +191,22 @@ impl NodeLinks {
         self.lock().settings.clone()
     }
 
+    /// Returns whether `node` responds, and its shard still orders the settings without slot 0.
+    pub(crate) fn awaits_takeover_from(&self, node: NodeId) -> bool {
+        let known = self.lock();
+        let (view, latest) = (
+            &known.settings,
+            known.replicator().map(|it| it.feed().latest()),
+        );
+        latest
+            .and_then(|it| it.state.map.order())
+            .is_some_and(|order| {
+                view.first_shard.is_some_and(|it| it != order.shard)
+                    && view.shards.get(&node) == Some(&order.shard)
+                    && view.reachable.contains(&node)
+            })
+    }
+
     /// Returns the login that replaces the configured one after a change of password.
     pub(crate) fn substitute_login(&self) -> Option<Credentials> {
         let known = self.lock();

@@ -378,7 +378,12 @@ impl Control {
         }
         let node = self.host.as_mut().map(|host| &mut host.node);
         self.upgrade
-            .advance(&self.env, self.shards.own_group(), node)
+            .advance(
+                &self.env,
+                self.shards.own_group(),
+                node,
+                self.replicator.as_ref(),
+            )
             .await;
         if let Some(host) = &mut self.host {
             self.shards.ask_for_line(&host.node.bus);

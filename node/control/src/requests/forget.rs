@@ -21,7 +21,9 @@
 //! ```
 
 use super::{Handler, has_failed, min_voters, quorum};
-use crate::cluster::{ShardError, ShardRequest, Token};
+use crate::bus::NodeLinks;
+use crate::cluster::{ShardError, ShardRequest, Token, refused};
+use crate::membership::slot_records::{COMMIT_LIMIT, ELECTION_POLL};
 use crate::peers::directory::{Directory, Peer, answers};
 use crate::peers::resp::accepted;
 use crate::peers::{Credentials, call, call_shard};
@@ -77,6 +79,9 @@ impl Handler<'_> {
         let credentials = self.env.settings.credentials.clone();
         self.requests.spawn_plain(token, async move {
             let groups = groups?;
+            if let Some(links) = &credentials.links {
+                await_takeover(links, node).await?;
+            }
             if checks_voters {
                 for (shard, peers) in &others {
                     let checked = can_forget(*shard, peers, &credentials, node).await;
@@ -158,6 +163,21 @@ impl Handler<'_> {
         }
         shards
     }
+}
+
+/// Waits while a running node may have the only copy of a change of users or settings.
+async fn await_takeover(links: &NodeLinks, node: NodeId) -> Result<(), ShardError> {
+    let began = Instant::now();
+    while links.awaits_takeover_from(node) {
+        if began.elapsed() > COMMIT_LIMIT {
+            return Err(refused(
+                "The owner of slot 0 has not taken over users and settings from that node's shard \
+                 yet: see holdfast status. If that shard is permanently lost, stop the node first",
+            ));
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
+    }
+    Ok(())
 }
 
 fn encode(result: Result<(), impl std::fmt::Display>) -> Vec<u8> {

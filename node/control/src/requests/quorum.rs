@@ -460,6 +460,11 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
                  GETSLOTMIGRATIONS and CLUSTER GETHELDSLOTS"
                     .into()
             }
+            Err(ShardStillNeeded::OrdersSettings) => {
+                "The owner of slot 0 has not taken over users and settings from this shard yet: see \
+                 holdfast status. If that owner is permanently lost, run CLUSTER FORGET for its nodes"
+                    .into()
+            }
             Err(ShardStillNeeded::HandsOff(slots)) => format!(
                 "Slots {slots} were handed off to a shard that has not taken them over yet and \
                  still needs to query this node. If that shard is permanently lost, run CLUSTER \

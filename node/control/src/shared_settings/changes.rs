@@ -6,37 +6,30 @@
 
 use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges, Session};
+use super::turns::Turn;
 use super::wire::Kind;
 use holdfast_executor::mailbox::ExecutorGone;
 use holdfast_executor::requests::{
     ConcludeDraft, DraftUpkeep, ExecuteChange, FinishChange, ProposeDraft,
 };
 use holdfast_executor::settings::{Change, Outcome, UNCERTAIN, UNRECORDED, node_login};
-use holdfast_ids::{NodeId, ShardId};
-use holdfast_raft_log::injected_bugs::injected;
+use holdfast_ids::NodeId;
 use holdfast_raft_log::{Group, spawn};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
-use tokio::sync::{OwnedMutexGuard, mpsc};
-use tokio::time::{sleep, timeout};
+use std::time::Duration;
+use tokio::time::timeout;
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a change waits for a shard that the bus considers down.
-const DOWN_LIMIT: Duration = Duration::from_millis(500);
 /// How long a turn waits for transactions, which may never execute their changes.
 const TRANSACTION_LIMIT: Duration = Duration::from_millis(500);
+/// Limits the commands in one draft, because each takes time for those before it.
+const BATCH_MAX: usize = 64;
 
 /// The hashes of node keys.
 type Keys = Vec<(NodeId, Vec<u8>)>;
-
-/// This node's turn to change the settings, at itself or at another primary. Dropping it ends it.
-pub(super) enum Turn {
-    Local(Option<OwnedMutexGuard<()>>),
-    Remote(Box<Session>),
-}
 
 impl Replicator {
     pub(super) async fn serve_changes(self: Arc<Self>) -> Result<(), ExecutorGone> {
@@ -58,13 +51,19 @@ impl Replicator {
             if !self.map().is_closed() {
                 changes = self.merge_changes(changes).await?;
             }
-            if !changes.is_empty() {
-                self.order_changes(changes).await?;
+            // The executed changes are part of the first draft.
+            changes.sort_by_key(|it| !it.is_executed());
+            while !changes.is_empty() {
+                self.order_changes(&mut changes).await?;
             }
         }
     }
 
-    async fn order_changes(self: &Arc<Self>, changes: Vec<Change>) -> Result<(), ExecutorGone> {
+    /// Takes the first of `waiting` through one turn, or refuses them all.
+    async fn order_changes(
+        self: &Arc<Self>,
+        waiting: &mut Vec<Change>,
+    ) -> Result<(), ExecutorGone> {
         let peers = self.peers(&self.links.settings_view()).into_iter();
         let opening =
             Exchanges::start(self.time_limit(), peers.map(|node| self.clone().open(node)));
@@ -76,12 +75,14 @@ impl Replicator {
             Ok(turn) => turn,
             Err(why) => {
                 self.executor.run(ConcludeDraft(false)).await?;
-                return self.refuse(changes, &why).await;
+                return self.refuse(std::mem::take(waiting), &why).await;
             }
         };
         self.executor.run(DraftUpkeep(keys)).await?;
-        let count = changes.len();
-        let mut outcomes = self.execute(changes).await?;
+        // A transaction has a turn of its own, so that it sees no other client's draft.
+        let commands = waiting.iter().take_while(|it| !it.only_fetches());
+        let count = commands.take(BATCH_MAX).count().max(1);
+        let mut outcomes = self.execute(waiting.drain(..count).collect()).await?;
         let transactions = async {
             while outcomes.len() < count {
                 self.feed.requested.notified().await;
@@ -159,102 +160,6 @@ impl Replicator {
             )
         });
         self.finish(outcomes.collect(), false).await
-    }
-
-    /// Returns the shard that has last ordered changes, and the one that should.
-    pub(super) fn ordering_shards(&self) -> [Option<ShardId>; 2] {
-        [self.map().order().map(|it| it.shard), self.first_shard()]
-    }
-
-    /// Returns the nodes that may be the primary that orders changes.
-    fn candidates(&self) -> BTreeSet<NodeId> {
-        let (view, shards) = (self.links.settings_view(), self.ordering_shards());
-        let listed = view
-            .shards
-            .iter()
-            .filter(|it| self.is_cluster() && shards.contains(&Some(*it.1)));
-        let own = self
-            .groups()
-            .into_iter()
-            .filter(|it| shards.contains(&Some(it.shard())));
-        own.flat_map(|it| it.member_names())
-            .chain(listed.map(|it| *it.0))
-            .collect()
-    }
-
-    async fn turn_at(self: Arc<Self>, node: NodeId) -> Result<Turn, String> {
-        if node == self.links.settings_view().me {
-            let mut guard = None;
-            self.answer(Kind::Turn, String::new(), &mut guard).await?;
-            return Ok(Turn::Local(guard));
-        }
-        let mut session = self.connect(node).await.map_err(|_| "")?;
-        let id = self.ask(&mut session, Kind::Turn, "").await?;
-        let is_current = || self.map().order().is_some_and(|it| id.parse() == Ok(it.id));
-        let is_current = || is_current() || injected("stale_draft_committed");
-        if !is_current() {
-            session = self.clone().sync(session).await.map_err(|_| "")?;
-        }
-        is_current()
-            .then(|| Turn::Remote(session.into()))
-            .ok_or_else(String::new)
-    }
-
-    /// Asks all candidates once for a turn, which converts the map if that is possible.
-    async fn request_conversion(self: &Arc<Self>) {
-        self.update_standing().await;
-        let requests = self.candidates().into_iter().map(|node| {
-            let request = self.clone().turn_at(node);
-            async { request.await.map(drop).map_err(io::Error::other) }
-        });
-        Exchanges::start(self.time_limit(), requests).next().await;
-    }
-
-    /// Asks the candidates for a turn and the latest map, until the time limit, or briefly if the bus
-    /// has lost them all. Each has one request in flight, so a hung one does not hide its successor.
-    pub(super) async fn await_turn(self: &Arc<Self>) -> Result<Turn, String> {
-        let (began, mut why) = (Instant::now(), String::new());
-        // The conversion has several rounds, each of which waits for disks.
-        let limit = self.time_limit() * if self.map().is_ordered() { 1 } else { 3 };
-        let ((answered, mut answers), mut asked) = (mpsc::unbounded_channel(), BTreeSet::new());
-        while let Some(left) = limit.checked_sub(began.elapsed()) {
-            if !self.progress().is_started {
-                sleep(RETRY_DELAY).await;
-                continue;
-            }
-            self.update_standing().await;
-            let (view, candidates) = (self.links.settings_view(), self.candidates());
-            let is_up = |node: &NodeId| *node == view.me || view.reachable.contains(node);
-            if began.elapsed() > DOWN_LIMIT && !candidates.iter().any(is_up) {
-                break;
-            }
-            for node in candidates.into_iter().filter(|node| asked.insert(*node)) {
-                let (request, answered) = (self.clone().turn_at(node), answered.clone());
-                // A turn that nobody receives is dropped.
-                spawn(timeout(left, async move {
-                    answered.send((node, request.await)).is_ok()
-                }));
-            }
-            while let Ok(Some((node, answer))) = timeout(RETRY_DELAY, answers.recv()).await {
-                asked.remove(&node);
-                match answer {
-                    Ok(turn) => return Ok(turn),
-                    Err(reason) if reason.is_empty() => {}
-                    Err(reason) => why = reason,
-                }
-            }
-        }
-        Err(match self.ordering_shards() {
-            _ if !why.is_empty() => why,
-            _ if !self.progress().is_started => "This node is still starting".into(),
-            [_, Some(shard)] | [Some(shard), _] => format!(
-                "This node cannot reach a quorum of shard {shard}, which orders the changes of \
-                 users and settings"
-            ),
-            [None, None] => {
-                "No durable shard owns slot 0, so none orders users and settings".into()
-            }
-        })
     }
 
     /// Has the primary commit what this node has executed. Returns whether that has succeeded.

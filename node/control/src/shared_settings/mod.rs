@@ -2,6 +2,7 @@
 //! owns and applies them. See `docs/internals/settings.md`.
 //!
 //! - `changes`: takes a client's command through the log to all reachable nodes.
+//! - `turns`: finds the primary that orders changes.
 //! - `primary`: commits changes in this node's shard.
 //! - `takeover`: makes this node's shard the one that orders changes.
 //! - `merged`: replaces `changes` until the map is converted.
@@ -18,6 +19,7 @@ mod repair;
 mod takeover;
 #[cfg(all(test, not(madsim)))]
 mod tests;
+mod turns;
 mod wire;
 
 use crate::bus::node_links::{NodeLinks, SharedSettings, View};

@@ -46,6 +46,7 @@ impl Replicator {
                 self.take_over(log).await?;
             }
         }
+        self.feed.set_obstacle(None);
         Ok(())
     }
 

@@ -168,7 +168,8 @@ impl Replicator {
             log.shard
         );
         let pushes = answers.into_iter().map(|it| self.clone().push(it.0));
-        Exchanges::start(EXCHANGE_LIMIT, pushes);
+        // The other nodes should know that they need this shard before it takes a change.
+        Exchanges::start(EXCHANGE_LIMIT / 2, pushes).all().await;
         Ok(log)
     }
 
@@ -183,6 +184,8 @@ impl Replicator {
                 log.shard
             )
         };
-        self.try_take_over(log).await.map_err(failed)
+        let result = self.try_take_over(log).await.map_err(failed);
+        self.feed.set_obstacle(result.clone().err());
+        result
     }
 }

@@ -47,6 +47,7 @@ pub struct Access {
     version: u64,
 }
 
+pub(crate) const USER_GONE: &str = "NOPERM The user of this connection no longer exists";
 const NO_FILE: &str = "This instance is not configured to use an ACL file. You may want to specify users via the ACL \
                        SETUSER command and then issue a CONFIG REWRITE (assuming you have a configuration file set) \
                        in order to store users in the configuration.";
@@ -212,7 +213,7 @@ impl Access {
         let Some(user) = self.users.get(user) else {
             return Some(Forbidden {
                 denied: Some(refusal.denied),
-                text: "NOPERM The user of this connection no longer exists".into(),
+                text: USER_GONE.into(),
             });
         };
         let text = refusal.message(user, &entry.full_name);
@@ -365,6 +366,19 @@ impl Access {
         me: Option<ConnId>,
         consequences: &Consequences,
     ) {
+        // An uncommitted change affects only its author.
+        let is_draft = self.users.has_overlay();
+        self.close_affected(core, me, consequences, |id| is_draft && me != Some(id));
+    }
+
+    /// Like [`Access::after_users_change`], with exceptions.
+    pub(crate) fn close_affected(
+        &mut self,
+        core: &mut Core,
+        me: Option<ConnId>,
+        consequences: &Consequences,
+        is_exempt: impl Fn(ConnId) -> bool,
+    ) {
         if *consequences == Consequences::default() {
             return self.publish_logins(core);
         }
@@ -387,7 +401,7 @@ impl Access {
         let closing: Vec<ConnId> = core
             .conns
             .iter()
-            .filter(|c| must_go(c))
+            .filter(|c| !is_exempt(c.conn) && must_go(c))
             .map(|c| c.conn)
             .collect();
         for id in closing {
@@ -412,6 +426,9 @@ impl Access {
 
     /// Publishes the credentials for joining nodes to the control thread.
     pub(crate) fn publish_logins(&mut self, core: &Core) {
+        if self.users.has_overlay() {
+            return;
+        }
         self.version += 1;
         let changes = self.users.changes(&mut self.published);
         let logins = self.logins(core, changes.names.iter().copied());

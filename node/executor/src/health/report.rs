@@ -94,6 +94,7 @@ impl Executor {
             unsaved: unsaved(self),
             stale_passwords: settings::stale_passwords(self),
             lacks_primaryauth: settings::lacks_primaryauth(self),
+            settings_role: self.settings_role(),
             local_users: local_users(self),
             is_maxmemory_shared: acl::replicates_settings(self)
                 .then(|| self.shared_settings.state.map.get(b"maxmemory").is_some()),

@@ -105,6 +105,8 @@ pub enum ShardStillNeeded {
     /// The shard has given up these slots in a migration, but the target has not yet confirmed that
     /// it has taken them over.
     HandsOff(SlotRanges),
+    /// The new owner of slot 0 has not taken over the users and settings yet.
+    OrdersSettings,
 }
 
 /// The progress of an export's snapshot.

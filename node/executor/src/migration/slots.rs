@@ -128,6 +128,9 @@ pub(crate) fn end_shard(ex: &mut Executor, with_slots: bool) -> Result<(), Shard
             return Err(ShardStillNeeded::HandsOff(slots.clone()));
         }
     }
+    if ex.awaits_settings_takeover() {
+        return Err(ShardStillNeeded::OrdersSettings);
+    }
 
     pause_slots(ex, PauseId::End, &SlotRanges::all());
     migrate_on_leadership(ex);

@@ -10,8 +10,8 @@ use crate::acl::may_run;
 use crate::executor::Executor;
 use crate::settings::config_command::set_directives;
 use crate::settings::{
-    Entry, Feed, GRACE_MS, LONG_AGO, Received, Revoked, Rules, SharedSettings, Standing, State,
-    Subject, node_login, user_key,
+    Feed, GRACE_MS, LONG_AGO, Received, Revoked, Rules, SharedSettings, Standing, State, Subject,
+    node_login, user_key,
 };
 use holdfast_acl::{Consequences, PasswordHash, User};
 use holdfast_config::{DIRECTIVES, Directive, is_replicated, lookup};
@@ -114,8 +114,7 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
 /// Registers this node's key, admits the other nodes' keys, and hands the state to the control
 /// thread. An ordered map gets the key through [`upkeep`] instead.
 pub(super) fn publish_settings(ex: &mut Executor) {
-    ex.shared_settings
-        .compact_settings(ex.core.finalized.reaches_1_0());
+    merged::compact(&mut ex.shared_settings, ex.core.finalized.reaches_1_0());
     let superseded = ex.shared_settings.changed_parts();
     let SharedSettings { state, upkeep, .. } = &mut ex.shared_settings;
     for (key, parts) in &superseded {
@@ -133,23 +132,10 @@ pub(super) fn publish_settings(ex: &mut Executor) {
     shared
         .state
         .settle_early_changes(shared.standing.arrival, is_replicating);
-    let (key_hash, map) = (shared.state.key_hash(), &mut shared.state.map);
-    let is_needed = !map.is_empty() || !ex.access.needs_no_login();
-    if is_replicating && is_needed && shared.standing.is_attached && !map.is_ordered() {
-        let login = node_login(shared.standing.me).into_bytes();
-        let value = Some(key_hash);
-        if map.value(&login) != value.as_ref() {
-            let version = ex.core.now.unix_ms();
-            map.put(
-                login,
-                Entry {
-                    version,
-                    value,
-                    ..Entry::default()
-                },
-            );
-        }
+    if is_replicating {
+        merged::register_key(shared, !ex.access.needs_no_login(), ex.core.now);
     }
+    let map = &shared.state.map;
     // A node with its own users still receives the map, whose keys must not bypass its password. It
     // keeps only those that it had admitted while it required one.
     let (own, logins) = (node_login(shared.standing.me), ex.access.shared_logins());
@@ -206,6 +192,7 @@ fn warn_of_lockout(ex: &mut Executor) {
 }
 
 pub(super) fn apply_all_settings(ex: &mut Executor) {
+    ex.hide_drafts();
     let shared = &ex.shared_settings;
     // An edited directive applies at once, because the node may need it to start.
     let is_edited = |key: &[u8]| {
@@ -293,8 +280,8 @@ fn apply_user(
     let grace_ms = if has_grace { GRACE_MS } else { 0 };
     let now_ms = ex.core.now.mono_ms() as i64;
     // Earlier releases record no revocations, so their changes count from their arrival.
-    let revoked_at_ms = (news.revoked_at_ms)
-        .or((!state.map.is_ordered() && !entry.has_stamped()).then_some(now_ms));
+    let revoked_at_ms =
+        (news.revoked_at_ms).or(merged::lacks_revocations(&state.map, entry).then_some(now_ms));
     let until_ms = revoked_at_ms.map(|it| it + grace_ms);
     if name == b"default" && (!has_grace || passwords != users.default_user().passwords()) {
         match until_ms.filter(|it| has_grace && *it > now_ms) {

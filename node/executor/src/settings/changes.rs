@@ -8,8 +8,8 @@ use super::passwords::note_password;
 use super::sizes::Sizes;
 use super::transactions::finish_fetch;
 use super::{CONVERTING, drafts, merged};
-use crate::acl::Access;
 use crate::acl::refusal::Caller;
+use crate::acl::{Access, USER_GONE};
 use crate::connection::deferred_transaction::SavedOn;
 use crate::connection::{Close, ConnId, State};
 use crate::core::Core;
@@ -92,13 +92,9 @@ pub(crate) fn execute_change(ex: &mut Executor, change: &Change) -> Outcome {
     }
     let close = ex.core.conns[id].close;
     let argv: Vec<&[u8]> = change.argv.iter().map(|word| &word[..]).collect();
-    if let Some(entry) = ex.core.table.find(&argv)
-        && let Err(refusal) = ex.permits(Caller::Client, id, entry, &argv)
-    {
-        write::error(&mut outcome.reply, refusal.for_client().as_bytes());
-        return outcome;
-    }
-    match run_change(ex, id, change.verb, &argv) {
+    let result = run_change(ex, id, change.verb, &argv);
+    ex.hide_drafts();
+    match result {
         Ok(reply) => outcome.reply = reply,
         Err(error) => write::error(&mut outcome.reply, error.as_bytes()),
     }
@@ -163,6 +159,12 @@ fn run_change(
     if is_shared && map.is_closed() && !map.is_ordered() {
         return Err(CONVERTING.into());
     }
+    if is_shared {
+        ex.show_drafts();
+    }
+    if ex.shared_settings.feed.is_some() {
+        check_permission(ex, id, argv)?;
+    }
     let mut reply = b"+OK\r\n".to_vec();
     match verb {
         Verb::SetUser => {
@@ -194,7 +196,7 @@ fn run_change(
                     );
                 }
                 drafts::compact(&mut ex.shared_settings, false);
-                ex.shared_settings.compact_settings(false);
+                merged::compact(&mut ex.shared_settings, false);
             }
         }
         Verb::LoadUsers => load_acl_file(ex, id).map_err(|it| format!("ERR {it}"))?,
@@ -205,11 +207,28 @@ fn run_change(
         revoke_removed_nodes(ex);
     }
     if is_shared {
-        ex.shared_settings.drafts.add_client(id);
+        ex.shared_settings
+            .drafts
+            .add_client(id, ex.core.conns[id].close);
     }
     note_author(ex, id);
     publish_settings(ex);
     Ok(reply)
+}
+
+/// Checks that the changes since the command's arrival, even drafted ones, still permit it.
+fn check_permission(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Result<(), String> {
+    if ex.access.users.get(ex.core.conns[id].auth.user()).is_none() {
+        return Err(USER_GONE.into());
+    }
+    let caller = match ex.core.is_executing_transaction() {
+        true => Caller::Exec,
+        false => Caller::Client,
+    };
+    let entry = ex.core.table.find(argv);
+    entry
+        .map_or(Ok(()), |it| ex.permits(caller, id, it, argv))
+        .map_err(|it| it.for_client())
 }
 
 fn check_room(ex: &mut Executor, argv: &[&[u8]]) -> Result<(), String> {
@@ -302,8 +321,7 @@ pub(super) fn record_user(ex: &mut Executor, name: &[u8], change: UserChange) {
     if crate::acl::replicates_settings(ex) && shared.state.map.is_ordered() {
         return drafts::record_user(ex, name, change);
     }
-    let has_fetched = shared.state.map.get(&key).is_some_and(Entry::has_stamped);
-    if crate::acl::replicates_settings(ex) && (shared.standing.is_attached || has_fetched) {
+    if crate::acl::replicates_settings(ex) && merged::takes_user(shared, &key) {
         return merged::share_user(ex, name, change);
     }
     if change.after.is_none() && shared.feed.is_some() {
@@ -334,21 +352,12 @@ fn revoke_removed_nodes(ex: &mut Executor) {
     }
 }
 
-/// Adds a local change to the map. A node that has not joined yet must not override the system:
-/// its changes get the lowest version, and in a cluster they are kept out of the map.
-fn record_setting(ex: &mut Executor, key: Vec<u8>, before: Option<Vec<u8>>, mut entry: Entry) {
-    if crate::acl::replicates_settings(ex) && ex.shared_settings.state.map.is_ordered() {
-        return drafts::record(ex, key, before, entry);
-    }
-    let is_attached = ex.shared_settings.standing.is_attached;
-    if is_attached {
-        entry.version = ex.core.now.unix_ms();
-    }
+/// Records a change that a command has made on this node, without revocations.
+fn record_setting(ex: &mut Executor, key: Vec<u8>, before: Option<Vec<u8>>, entry: Entry) {
     if crate::acl::replicates_settings(ex) {
-        let state = &mut ex.shared_settings.state;
-        match is_attached || ex.core.settings.mode.is_durable_server() {
-            true => state.map.put(key, entry),
-            false => state.early.put(key, entry),
+        match ex.shared_settings.state.map.is_ordered() {
+            true => drafts::record(ex, key, before, entry),
+            false => merged::record(ex, key, entry),
         }
     }
 }
@@ -356,8 +365,10 @@ fn record_setting(ex: &mut Executor, key: Vec<u8>, before: Option<Vec<u8>>, mut 
 impl SharedSettings {
     /// Returns the digests of the latest `ACL SETUSER` commands for a user.
     fn commands_of(&self, name: &[u8]) -> Vec<u32> {
-        let entry = self.drafts.latest(&self.state.map).get(&user_key(name));
-        let commands = entry.map(|it| it.split_commands().0);
-        commands.unwrap_or_default().to_vec()
+        let map = self.drafts.latest(&self.state.map);
+        match map.get(&user_key(name)) {
+            Some(entry) if map.is_ordered() => entry.commands.clone(),
+            entry => entry.map(merged::commands_of).unwrap_or_default(),
+        }
     }
 }

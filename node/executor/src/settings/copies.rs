@@ -24,6 +24,12 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
     // Without a horizon, the map has never had the keys that it lacks.
     let is_joining = lineage(&old) != lineage(&state.map) && state.map.horizon().is_none();
+    if old.is_ordered() && old.is_far_behind(&state.map) {
+        tracing::warn!(
+            "Deleted users were forgotten while this node was out of contact, so it may keep a \
+             deleted user that only its own files declare. Check ACL LIST"
+        );
+    }
     let keys = state.map.differences(&old);
     for key in keys.iter().filter(|key| state.map.get(key).is_none()) {
         match Subject::of(key) {

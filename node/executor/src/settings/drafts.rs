@@ -4,14 +4,19 @@
 //! wait between its commands. Its result is a *draft* of the next map, which is neither saved nor
 //! copied. The log accepts a draft only as the direct successor of the map from which it started.
 //! If any other map arrives first, the draft is undone, and its clients get `UNCERTAIN`.
+//!
+//! A draft grants nothing. Its users are in the table only while a change or the rest of its
+//! transaction executes, and all other clients see the committed ones.
 
 use super::apply::{merge_settings, publish_settings, replicated_directive};
 use super::config_command::set_directives;
 use super::late_logins::{close_late_logins, now_ms};
-use super::{Entry, Map, Order, Parts, Received, SharedSettings, Subject, UserChange, user_key};
-use crate::connection::ConnId;
+use super::{
+    Entry, Map, Order, Parts, Received, SharedSettings, Subject, UserChange, merged, user_key,
+};
+use crate::connection::{Close, ConnId};
 use crate::executor::Executor;
-use holdfast_acl::Consequences;
+use holdfast_acl::{Consequences, Overlay};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Values by key. `None` stands for an absent user.
@@ -22,9 +27,12 @@ pub(super) struct Draft {
     pub map: Map,
     /// What the changes have read in this node's files. It counts as known only after the commit.
     pub read: Values,
-    /// What the changes have replaced.
+    /// The changed keys, with the former values of directives.
     before: Values,
+    users: Overlay,
     clients: BTreeSet<ConnId>,
+    /// The clients that have removed their own access, and are closed after their replies.
+    leaving: BTreeSet<ConnId>,
     began_ms: i64,
 }
 
@@ -58,20 +66,64 @@ impl Drafts {
     }
 
     /// Notes that a client's reply depends on the changes so far.
-    pub fn add_client(&mut self, id: ConnId) {
-        let draft = self.open.as_mut().or(self.proposed.as_mut());
-        draft
-            .map_or(&mut self.merging, |it| &mut it.clients)
-            .insert(id);
+    pub fn add_client(&mut self, id: ConnId, close: Close) {
+        let Some(draft) = self.open.as_mut().or(self.proposed.as_mut()) else {
+            self.merging.insert(id);
+            return;
+        };
+        draft.clients.insert(id);
+        if close == Close::AfterReplies {
+            draft.leaving.insert(id);
+        }
     }
 
     /// Forgets a client, and returns whether one of its changes was undone.
     pub fn remove_client(&mut self, id: ConnId) -> bool {
         for draft in self.open.iter_mut().chain(&mut self.proposed) {
             draft.clients.remove(&id);
+            draft.leaving.remove(&id);
         }
         self.merging.remove(&id);
         self.undone.remove(&id)
+    }
+}
+
+impl Executor {
+    /// Puts the drafts' users into the table, and makes further changes of it part of the open draft.
+    pub(super) fn show_drafts(&mut self) {
+        let (shared, users) = (&mut self.shared_settings, &mut self.access.users);
+        if users.has_overlay() || !shared.state.map.is_ordered() {
+            return;
+        }
+        if let Some(draft) = &mut shared.drafts.proposed {
+            users.swap(&mut draft.users);
+        }
+        let open = shared.drafts.open.as_mut();
+        users.put_overlay(
+            open.map(|it| std::mem::take(&mut it.users))
+                .unwrap_or_default(),
+        );
+    }
+
+    /// Lets a transaction that continues see its earlier changes.
+    pub(crate) fn show_drafts_of(&mut self, id: ConnId) {
+        let is_author = |it: &Draft| it.clients.contains(&id);
+        if self.shared_settings.drafts.newest_first().any(is_author) {
+            self.show_drafts();
+        }
+    }
+
+    /// Restores the committed users. This must happen before any other client is served.
+    pub(crate) fn hide_drafts(&mut self) {
+        let Some(users) = self.access.users.take_overlay() else {
+            return;
+        };
+        if !users.is_empty() {
+            open(self).users = users;
+        }
+        if let Some(draft) = &mut self.shared_settings.drafts.proposed {
+            self.access.users.swap(&mut draft.users);
+        }
     }
 }
 
@@ -95,10 +147,7 @@ pub(super) fn record(ex: &mut Executor, key: Vec<u8>, before: Option<Vec<u8>>, e
 
 pub(super) fn record_user(ex: &mut Executor, name: &[u8], change: UserChange) {
     let (draft, exists) = (open(ex), change.after.is_some());
-    draft
-        .before
-        .entry(user_key(name))
-        .or_insert_with(|| change.before.clone());
+    draft.before.insert(user_key(name), None);
     draft.map.append_user(name, change);
     if exists {
         let deletions = draft.map.deletions(name);
@@ -147,7 +196,7 @@ pub(super) fn conclude(ex: &mut Executor, is_committed: bool) {
     }
 }
 
-/// Prepares for the next committed map. Returns whether it is this node's draft, and so in effect.
+/// Prepares for the next committed map. Returns whether it is this node's draft, now in effect.
 pub(super) fn settle(ex: &mut Executor, next: &Map) -> bool {
     let SharedSettings {
         drafts,
@@ -155,35 +204,33 @@ pub(super) fn settle(ex: &mut Executor, next: &Map) -> bool {
         upkeep,
         ..
     } = &mut ex.shared_settings;
-    if let Some(draft) = drafts.proposed.take_if(|it| it.map.order() == next.order()) {
+    if let Some(mut draft) = drafts.proposed.take_if(|it| it.map.order() == next.order()) {
         for (key, value) in draft.read {
             state.files.read(&key, value.as_ref(), Parts::ALL);
             upkeep.edits.remove(&key);
         }
+        ex.access.users.swap(&mut draft.users);
+        let all = ex.access.users.supersede(draft.users);
+        let is_leaving = |id| draft.leaving.contains(&id);
+        ex.access
+            .close_affected(&mut ex.core, None, &all, is_leaving);
         return true;
     }
-    let is_missed = |key: &Vec<u8>| {
-        matches!(Subject::of(key), Subject::User(_) | Subject::Directive)
-            && next
-                .get(key)
-                .is_none_or(|it| it.value != state.map.effective(key))
-    };
-    if !state.map.is_ordered() && state.map.keys().any(is_missed) {
+    if merged::is_missed(&state.map, next) {
         drafts.undone.append(&mut drafts.merging);
     }
     undo(ex);
     false
 }
 
-/// Restores the users and directives from before all drafts.
+/// Discards all drafts, and restores the directives. A transaction may have logged in with its own.
 pub(super) fn undo(ex: &mut Executor) {
     let drafts = &mut ex.shared_settings.drafts;
     for draft in drafts.open.take().into_iter().chain(drafts.proposed.take()) {
         ex.shared_settings.drafts.undone.extend(draft.clients);
-        let mut all = Consequences::default();
+        let all = ex.access.users.supersede(draft.users);
         for (key, value) in draft.before {
             if let Subject::User(name) = Subject::of(&key) {
-                set_user(ex, name, value.as_deref(), &mut all);
                 close_late_logins(&mut ex.core, &mut ex.access, name, draft.began_ms - 1);
             } else if let Some((it, value)) = replicated_directive(&key).zip(value)
                 && let Err(error) =

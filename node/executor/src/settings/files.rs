@@ -177,9 +177,12 @@ pub(super) fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
             return;
         };
         if map.is_ordered() {
-            let mut all = Consequences::default();
-            drafts::set_user(ex, name, change.after.as_deref(), &mut all);
-            ex.access.after_users_change(&mut ex.core, None, &all);
+            drafts::set_user(
+                ex,
+                name,
+                change.after.as_deref(),
+                &mut Consequences::default(),
+            );
             record_user(ex, name, change);
         } else {
             merged::share_user(ex, name, change);

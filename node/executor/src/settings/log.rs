@@ -8,6 +8,7 @@ use crate::core::Core;
 use crate::executor::Executor;
 use bytes::Bytes;
 use holdfast_ids::ShardId;
+use holdfast_planner::report::SettingsRole;
 use holdfast_raft_log::LeadershipId;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_shard::entry::Level;
@@ -123,6 +124,43 @@ pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
     Some(view)
 }
 
+impl Executor {
+    /// Returns the latest place in the order that this node's map or log has.
+    fn latest_order(&self) -> Option<Order> {
+        let own = self.shared_settings.state.map.order();
+        let logged = self.core.shard.journal.quorum().and_then(|journal| {
+            let table = &journal.replica().state().settings;
+            let line = str::from_utf8(table.values.get(ORDER)?).ok()?;
+            let logged = Map::decode(line.lines())?.order()?;
+            own.map_or(table.is_active, |it| it.lineage == logged.lineage)
+                .then_some(logged)
+        });
+        own.max(logged)
+    }
+
+    /// Returns `None` if this node shares no users and settings.
+    pub(crate) fn settings_role(&self) -> Option<SettingsRole> {
+        let (shared, order) = (&self.shared_settings, self.latest_order());
+        let feed = shared
+            .feed
+            .as_ref()
+            .filter(|_| shared.standing.is_attached)?;
+        (order.is_some() || crate::acl::replicates_settings(self)).then(|| SettingsRole {
+            epoch: order.map_or(0, |it| it.epoch),
+            shard: order.map(|it| it.shard.to_string()).unwrap_or_default(),
+            obstacle: super::lock(&feed.obstacle).clone(),
+        })
+    }
+
+    /// Returns whether this shard has passed on slot 0, but may still have the only copy of a change.
+    /// A fence does not end that, because the successor may fail before its commit.
+    pub(crate) fn awaits_settings_takeover(&self) -> bool {
+        self.shared_settings.standing.first_shard.is_some()
+            && (self.core.shard.journal.slots().zip(self.latest_order()))
+                .is_some_and(|(slots, order)| order.shard == slots.shard() && !slots.owns(0))
+    }
+}
+
 /// Ends the changes of a merged map on this node, and on each node that merges its map.
 pub(super) fn close_map(ex: &mut Executor) {
     let map = &mut ex.shared_settings.state.map;
@@ -171,7 +209,8 @@ pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::
         Proposal::Barrier => (Bytes::new(), None),
         Proposal::Fence => (FENCE, None),
         Proposal::TakeOver { sequence } => {
-            let shard = ex.core.shard.journal.quorum()?.replica().slots().shard();
+            // A shard that has been drained meanwhile may be about to dissolve.
+            let shard = read(ex).filter(|it| it.owns_first_slot)?.shard;
             let own = Some(&ex.shared_settings.state.map).filter(|it| it.is_closed())?;
             encode(
                 &ex.shared_settings.log,

@@ -128,6 +128,14 @@ impl Map {
         self.get(key)?.value.as_ref()
     }
 
+    /// Returns the value that is in effect, which only in a merged map can differ from the entry's.
+    pub(crate) fn effective(&self, key: &[u8]) -> Option<Vec<u8>> {
+        match self.is_ordered() {
+            true => self.value(key).cloned(),
+            false => super::merged::value(self, key),
+        }
+    }
+
     /// Returns the login and the key hash of each registered node.
     pub fn node_keys(&self) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         let nodes = self.0.range(b"node ".into()..b"node!".into());

@@ -171,6 +171,7 @@ pub struct Feed {
     pub is_reading_files: watch::Sender<bool>,
     /// Whether the node has changes to commit for which no client may be waiting.
     pub needs_upkeep: AtomicBool,
+    obstacle: Mutex<Option<String>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -180,6 +181,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Feed {
     pub fn latest(&self) -> Arc<Snapshot> {
         lock(&self.latest).clone()
+    }
+
+    /// Records for the node's report why its shard cannot take over the order of changes.
+    pub fn set_obstacle(&self, why: Option<String>) {
+        *lock(&self.obstacle) = why;
     }
 
     pub fn take_changes(&self) -> VecDeque<Change> {

@@ -69,6 +69,7 @@ pub(super) fn perform(ex: &mut Executor, mut keys: Vec<(NodeId, Vec<u8>)>) {
             drafts::open(ex).map.append(key, entry);
         }
     }
+    ex.show_drafts();
     for (key, value) in ex.shared_settings.upkeep.edits.clone() {
         // A command that has arrived since the start supersedes the edit.
         let reading =
@@ -78,4 +79,5 @@ pub(super) fn perform(ex: &mut Executor, mut keys: Vec<(NodeId, Vec<u8>)>) {
         }
         drafts::open(ex).read.entry(key).or_insert(value);
     }
+    ex.hide_drafts();
 }

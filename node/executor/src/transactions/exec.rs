@@ -135,6 +135,7 @@ pub(crate) fn continue_transaction(
     mut queue: Vec<OwnedArgv>,
 ) -> Vec<OwnedArgv> {
     ex.core.current.set_within(true);
+    ex.show_drafts_of(id);
     // As in Valkey, published messages are sent after the transaction.
     ex.core.control.hold();
     let mut at = 0;
@@ -150,12 +151,14 @@ pub(crate) fn continue_transaction(
         }
         if ex.scripts.is_paused() {
             ex.scripts.keep_transaction(queue.split_off(at));
+            ex.hide_drafts();
             ex.core.current.set_within(false);
             ex.core.control.release();
             return queue;
         }
         ex.pubsub.deliver_events(&mut ex.core, &mut ex.forwarding);
     }
+    ex.hide_drafts();
     ex.core.current.set_within(false);
     ex.core.control.release();
     ex.core.fx.end_unit();

@@ -3,7 +3,7 @@
 use super::capacity::check_successor;
 use super::matching::{Matched, Wanted};
 use super::{Next, users};
-use crate::cluster::{Node, Shard};
+use crate::cluster::{Node, Shard, short_id};
 use crate::redundancy::Voters;
 use crate::report::{LogReport, Member};
 use crate::{Condition, Step};
@@ -99,6 +99,9 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
             return Err(runs());
         }
         check_unneeded(matched, node)?;
+        if node.has_address() {
+            check_settings_moved(matched, &node.peer.shard)?;
+        }
         let knowing = cluster.reports().filter(|report| report.peer(id).is_some());
         // A node that missed the end of its shard still follows that shard's primary, and refuses to
         // forget it. Its own reset or its next shard comes first.
@@ -157,6 +160,24 @@ pub(super) fn awaited_reader<'a>(matched: &Matched<'a>, shard: &Shard) -> Option
     Some(&node.name)
 }
 
+/// Checks that the owner of slot 0 no longer needs `shard` for the latest users and settings.
+pub(super) fn check_settings_moved(matched: &Matched<'_>, shard: &str) -> Result<(), String> {
+    let cluster = matched.cluster;
+    let has_role = cluster
+        .settings_role()
+        .is_some_and(|it| !it.is_merged() && it.shard == shard);
+    let owner = cluster.owners().find(|it| it.slots.contains(0));
+    match owner.filter(|it| has_role && it.is_durable && it.id != shard && !matched.shape.force) {
+        Some(owner) => Err(format!(
+            "shard {} has not taken over users and settings from shard {}: see holdfast status. If \
+             the latter is lost, pass --force",
+            owner.name(),
+            short_id(shard)
+        )),
+        None => Ok(()),
+    }
+}
+
 fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     let (cluster, name) = (matched.cluster, shard.name());
     matched.all_known()?;
@@ -178,6 +199,7 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
             shard.log.unregister_command()
         ));
     }
+    check_settings_moved(matched, &shard.id)?;
     if let Some(node) = awaited_reader(matched, shard) {
         return Err(format!(
             "a reader of the change stream at {node} lacks the last changes of shard {name}. Let \

@@ -581,6 +581,23 @@ fn a_drained_shard_stays_until_the_archive_has_its_end() {
 }
 
 #[test]
+fn a_drained_shard_stays_until_its_users_are_taken_over() {
+    let shape = declared(&["a2 b2 w2"]);
+    let mut cluster = World::cluster(&["a1 b1 w1", "a2 b2 w2"]).observe();
+    let shards = Vec::from_iter(cluster.shards.iter().map(|it| it.id.clone()));
+    let step = &preview(&shape, &cluster).steps[0];
+    preview::apply(&mut cluster, step);
+    for (at, shard) in shards.into_iter().enumerate() {
+        let report = cluster.reports_mut().nth(at).unwrap();
+        let role = report.settings_role.insert(Default::default());
+        (role.epoch, role.shard) = (at as u64 + 1, shard);
+        let waits = matches!(next_step(&shape, &cluster), Next::Wait(why) if why.contains("users"));
+        assert_eq!((waits, is_drained(&shape, &cluster)), (at == 0, at == 1));
+        assert_eq!(preview(&shape, &cluster).end, Next::Done);
+    }
+}
+
+#[test]
 fn a_readmitted_node_of_a_removed_shard_blocks_nothing() {
     for gossiped in [&[][..], &["a2"]] {
         let world = World::readmitted(TWO[1], gossiped);

@@ -2,6 +2,7 @@
 
 use crate::harness::{Cluster, NodeRef};
 use crate::shared_settings::{check, reply, restart, wait};
+use crate::status::holdfast;
 use std::fs;
 
 fn shard_of(cluster: &Cluster, node: NodeRef) -> String {
@@ -25,6 +26,12 @@ fn wait_for_role(cluster: &mut Cluster, nodes: &[NodeRef], member: NodeRef) {
                 .rfind(|it| it.starts_with("\"order\""))
                 .is_some_and(|it| it.contains(&shard))
         })
+    });
+}
+
+fn wait_for_status(cluster: &mut Cluster, node: NodeRef, part: &str) {
+    cluster.wait(part, |it| {
+        holdfast(it, "status --all", &[node]).1.contains(part)
     });
 }
 
@@ -114,6 +121,39 @@ fn the_role_follows_slot_0() {
 }
 
 #[test]
+fn a_drained_shard_stays_until_its_successor_has_the_users() {
+    let (mut cluster, all @ [a, b, c]) = three_shards("cluster-require-full-coverage no");
+    wait_for_role(&mut cluster, &all, a);
+    let [from, to] = [a, b].map(|it| cluster.id(it));
+    // The takeover needs all shards, and the change reaches no other one.
+    cluster.kill(c);
+    wait(
+        &mut cluster,
+        &[a],
+        &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {to}"),
+        "OK",
+    );
+    wait(&mut cluster, &[a], "CLUSTER GETSLOTMIGRATIONS", "success");
+    wait_for_status(&mut cluster, b, "cannot take over users and settings");
+    check(
+        &cluster,
+        &[b],
+        &format!("CLUSTER FORGET {from}"),
+        "not taken over users",
+    );
+    cluster.kill(b);
+    wait(&mut cluster, &[a], "ACL SETUSER ann on >pw", "OK");
+    check(&cluster, &[a], "CLUSTER RESET", "not taken over users");
+
+    cluster.spawn(b);
+    cluster.spawn(c);
+    wait(&mut cluster, &[a], "CLUSTER RESET", "OK");
+    check(&cluster, &[b], "AUTH ann pw", "OK");
+    let role = format!("Shard {:.8} orders", shard_of(&cluster, b));
+    wait_for_status(&mut cluster, b, &role);
+}
+
+#[test]
 fn finalization_converts_the_merged_map() {
     let (mut cluster, all @ [a, b, c]) = three_shards("debug-format-level 10");
     wait(&mut cluster, &[b], "ACL SETUSER ann on >old >kept", "OK");
@@ -132,7 +172,13 @@ fn finalization_converts_the_merged_map() {
         assert!(!saved(&cluster, node).contains("\"order\""));
     }
     cluster.start_all();
+    cluster.wait_healthy();
+    cluster.kill(b);
+    wait(&mut cluster, &[a], "HOLDFAST FINALIZE", "not converted");
+    wait_for_status(&mut cluster, a, "not converted");
+    cluster.start(b);
     wait(&mut cluster, &[c], "HOLDFAST FINALIZE", "OK");
+    check(&cluster, &[c], "HOLDFAST REPORT", "\"epoch\":1");
     wait_for_role(&mut cluster, &all, a);
     check(&cluster, &all, "CONFIG GET lfu-decay-time", "7");
     wait(&mut cluster, &[c], "ACL SETUSER ann >last", "OK");

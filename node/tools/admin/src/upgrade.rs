@@ -7,8 +7,8 @@ use crate::common::observer::{Observer, connect};
 use crate::common::reconciler::REPLY_TIMEOUT;
 use crate::common::screen::{Screen, counted};
 use holdfast_args::{ArgMatches, Command, flag};
-use holdfast_planner::Cluster;
 use holdfast_planner::cluster::Node;
+use holdfast_planner::{Cluster, NodeReport};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -16,6 +16,9 @@ const DETAILS: &str = "\
 After an upgrade, durable nodes keep using the formats of the previous release, so that it can be \
 put back. This command makes them use the current formats. It cannot be undone. All nodes must be \
 running and upgraded. If the command is interrupted, run it again.";
+
+/// How often a node is asked to wait for the conversion of users and settings.
+const ATTEMPTS_MAX: usize = 3;
 
 /// The definition of the command line.
 pub fn command() -> Command {
@@ -39,10 +42,21 @@ fn finalize((mut observer, seed, matches): (Observer, String, ArgMatches)) -> Re
         println!("This finalizes the upgrade, which can then no longer be rolled back.");
         confirm(&mut Screen::new())?;
     }
-    for node in &pending {
-        let connection = connect(observer.login(), &node.name, REPLY_TIMEOUT);
-        let reply = connection.and_then(|mut it| it.query(&["HOLDFAST", "FINALIZE"]));
-        reply.map_err(|error| format!("{}: {error}", node.name))?;
+    // An earlier run may have ended before users and settings were converted.
+    let merges = |it: &NodeReport| {
+        it.is_finalized == Some(true) && it.settings_role.as_ref().is_some_and(|it| it.is_merged())
+    };
+    let merging = cluster.running().filter(|it| it.reports(merges));
+    for node in pending.iter().copied().chain(merging) {
+        for attempt in 1.. {
+            let connection = connect(observer.login(), &node.name, REPLY_TIMEOUT);
+            let reply = connection.and_then(|mut it| it.query(&["HOLDFAST", "FINALIZE"]));
+            match reply.map_err(|error| format!("{}: {error}", node.name)) {
+                Ok(_) => break,
+                Err(error) if error.contains("TRYAGAIN") && attempt < ATTEMPTS_MAX => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
     match pending.len() as u64 {
         0 => println!("No upgrade is waiting to be finalized."),

@@ -23,7 +23,7 @@ const CROWDED_ENTRIES: usize = 1024;
 const WRITERS_MAX: usize = 64;
 
 /// The highest version from each process, by [`writer_id`].
-pub(crate) type Seen = BTreeMap<u32, u64>;
+pub(super) type Seen = BTreeMap<u32, u64>;
 
 fn covers(seen: &Seen, revocation: &Entry) -> bool {
     seen.get(&revocation.writer()) >= Some(&revocation.version)
@@ -50,7 +50,7 @@ impl Map {
         })
     }
 
-    pub(crate) fn is_active(&self, name: &[u8], checkpoint: &Entry) -> bool {
+    pub(super) fn is_active(&self, name: &[u8], checkpoint: &Entry) -> bool {
         self.checkpoints(name).any(|it| covers(&it.1, checkpoint))
     }
 

@@ -33,7 +33,7 @@ struct Lineage {
 
 impl Entry {
     /// Splits a user's commands into the digests and the trailer, which earlier releases lack.
-    pub(crate) fn split_commands(&self) -> (&[u32], Option<&[u32; 5]>) {
+    pub(super) fn split_commands(&self) -> (&[u32], Option<&[u32; 5]>) {
         match self.commands.split_last_chunk() {
             Some((digests, trailer)) if self.has_stamped() => (digests, Some(trailer)),
             _ => (&self.commands, None),
@@ -99,7 +99,7 @@ impl Map {
     }
 
     /// Merges another node's map, including the deletions that either has forgotten.
-    pub(crate) fn receive(&mut self, mut other: Map) {
+    pub(super) fn receive(&mut self, mut other: Map) {
         let (own, mut keys) = (self.clone(), self.differences(&other));
         // Only a new horizon affects the users on which the maps agree.
         if own.horizon() != other.horizon() {
@@ -125,7 +125,7 @@ impl Map {
     }
 
     /// Advances the floor and the horizon.
-    pub(crate) fn compact(&mut self) {
+    pub(super) fn compact(&mut self) {
         let (old, floor) = (self.clone(), self.floor());
         let highest = self.0.iter().map(|it| it.1.version).max().unwrap_or(floor);
         let mut entry = Entry {
@@ -142,7 +142,7 @@ impl Map {
     }
 
     /// Records a forgotten deletion again.
-    pub(crate) fn renew_tombstone(&mut self, key: &[u8]) {
+    pub(super) fn renew_tombstone(&mut self, key: &[u8]) {
         let version = self.floor().saturating_add(LEAP);
         let entry = Entry {
             version,

@@ -3,6 +3,8 @@
 //! Each node changes its own map, and the entry with the highest version wins. `stamps` lets a
 //! revocation win over concurrent changes. `horizon` and `checkpoints` bound the map, and `missed`
 //! detects when that may have lost a revocation. Of two concurrent changes of permissions, one is lost.
+//!
+//! The functions in this file are the whole interface. None has any effect on an ordered map.
 
 mod checkpoints;
 mod horizon;
@@ -14,7 +16,8 @@ mod stamps;
 mod tests;
 
 use super::map::{FIRST_VERSION, users_of};
-use super::{Entry, Map, SharedSettings, Subject, UserChange, user_key};
+use super::{Entry, Map, SharedSettings, Subject, UserChange, node_login, user_key};
+use crate::core::host::Now;
 use crate::executor::Executor;
 use tracing::warn;
 
@@ -51,7 +54,7 @@ pub(super) fn convert(old: &Map) -> (Map, u64) {
                 let entry = Entry {
                     version: entry.version,
                     has_grace: entry.has_grace && value == entry.value,
-                    commands: entry.split_commands().0.into(),
+                    commands: commands_of(entry),
                     value,
                 };
                 new.0.insert(key.clone(), entry.into());
@@ -61,6 +64,78 @@ pub(super) fn convert(old: &Map) -> (Map, u64) {
         }
     }
     (new, highest)
+}
+
+/// Returns whether the conversion of `own` has missed one of its changes.
+pub(super) fn is_missed(own: &Map, converted: &Map) -> bool {
+    let differs = |key: &Vec<u8>| {
+        matches!(Subject::of(key), Subject::User(_) | Subject::Directive)
+            && converted
+                .get(key)
+                .is_none_or(|it| it.value != value(own, key))
+    };
+    !own.is_ordered() && own.keys().any(differs)
+}
+
+/// Returns the value of a key, without what concurrent changes have revoked.
+pub(super) fn value(map: &Map, key: &[u8]) -> Option<Vec<u8>> {
+    map.without_pending(key)
+}
+
+/// Returns the digests in [`Entry::commands`].
+pub(super) fn commands_of(entry: &Entry) -> Vec<u32> {
+    entry.split_commands().0.into()
+}
+
+/// Returns whether a user's entry comes from a release that records no revocations.
+pub(super) fn lacks_revocations(map: &Map, user: &Entry) -> bool {
+    !map.is_ordered() && !user.has_stamped()
+}
+
+/// Lets the map forget old deletions, if it has many.
+pub(super) fn compact(shared: &mut SharedSettings, is_convenient: bool) {
+    let map = &mut shared.state.map;
+    if !map.is_closed() && shared.sizes.needs_compaction(map, is_convenient) {
+        let old = map.clone();
+        map.compact();
+        shared.keep_needed_tombstones(&old);
+    }
+}
+
+/// Adds the hash of this node's key, once the node may need it to log in.
+pub(super) fn register_key(shared: &mut SharedSettings, has_password: bool, now: Now) {
+    let (state, standing) = (&mut shared.state, &shared.standing);
+    if state.map.is_ordered() || !standing.is_attached || state.map.is_empty() && !has_password {
+        return;
+    }
+    let login = node_login(standing.me).into_bytes();
+    let entry = Entry {
+        version: now.unix_ms(),
+        ..Entry::unversioned(Some(state.key_hash()))
+    };
+    if state.map.value(&login) != entry.value.as_ref() {
+        state.map.put(login, entry);
+    }
+}
+
+/// Adds a local change to the map. A node that has not joined yet must not override the system:
+/// its changes get the lowest version, and in a cluster they are kept out of the map.
+pub(super) fn record(ex: &mut Executor, key: Vec<u8>, mut entry: Entry) {
+    let SharedSettings {
+        state, standing, ..
+    } = &mut ex.shared_settings;
+    if standing.is_attached {
+        entry.version = ex.core.now.unix_ms();
+    }
+    match standing.is_attached || ex.core.settings.mode.is_durable_server() {
+        true => state.map.put(key, entry),
+        false => state.early.put(key, entry),
+    }
+}
+
+/// Returns whether [`share_user`] applies, because the node has joined or has fetched this user.
+pub(super) fn takes_user(shared: &SharedSettings, key: &[u8]) -> bool {
+    shared.standing.is_attached || shared.state.map.get(key).is_some_and(Entry::has_stamped)
 }
 
 /// Adds a change of a user to the map, with the revocations that it implies.
@@ -125,20 +200,9 @@ impl SharedSettings {
         }
     }
 
-    /// Lets the map forget old deletions, if it has many.
-    pub(super) fn compact_settings(&mut self, is_convenient: bool) {
-        let map = &mut self.state.map;
-        if !map.is_closed() && self.sizes.needs_compaction(map, is_convenient) {
-            let old = map.clone();
-            map.compact();
-            self.keep_needed_tombstones(&old);
-        }
-    }
-
     /// Records again the forgotten deletions of users that this node's files would bring back.
     fn keep_needed_tombstones(&mut self, old: &Map) {
-        let shared = self;
-        let (state, is_attached) = (&mut shared.state, shared.standing.is_attached);
+        let (state, is_attached) = (&mut self.state, self.standing.is_attached);
         let mut forgotten = old.differences(&state.map);
         forgotten.retain(|key| is_attached && state.map.get(key).is_none());
         for key in forgotten {

@@ -29,7 +29,7 @@ use std::sync::Arc;
 const STEP: u64 = 1 << 22;
 /// A change that takes something away advances the version by multiples of this. It then normally
 /// wins whole, with the password or the new user that came with it. Safety does not depend on that.
-pub(crate) const LEAP: u64 = STEP << 6;
+pub(super) const LEAP: u64 = STEP << 6;
 
 impl Revoked {
     fn leaps(&self) -> u64 {
@@ -45,7 +45,7 @@ impl Revoked {
 impl Entry {
     /// Returns whether this change of a user has stamped the revocations that it has seen. Such an
     /// entry repeats its version after its commands, which other releases do not keep up.
-    pub(crate) fn has_stamped(&self) -> bool {
+    pub(super) fn has_stamped(&self) -> bool {
         self.version >= FIRST_VERSION && self.commands.last() == Some(&(self.version as u32))
     }
 
@@ -82,7 +82,7 @@ impl Map {
     }
 
     /// Returns the keys of the revocations that take the same thing from a user as `key` does.
-    pub(crate) fn equal_revocations(
+    pub(super) fn equal_revocations(
         &self,
         name: &[u8],
         key: &[u8],
@@ -95,9 +95,9 @@ impl Map {
     }
 
     /// Returns the value of a key. For a user, the pending revocations are subtracted.
-    pub(crate) fn effective(&self, key: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn without_pending(&self, key: &[u8]) -> Option<Vec<u8>> {
         let value = self.value(key)?;
-        let (Subject::User(name), false) = (Subject::of(key), self.is_ordered()) else {
+        let Subject::User(name) = Subject::of(key) else {
             return Some(value.clone());
         };
         let (mut rules, pending) = (Rules::parse(value), self.pending(name));
@@ -151,7 +151,7 @@ impl Map {
 
     /// Records a change of a user, and returns the keys of its revocations. `writer` is a secret
     /// random number of this process, and `random` a fresh one.
-    pub(crate) fn change_user(
+    pub(super) fn change_user(
         &mut self,
         name: &[u8],
         change: UserChange,

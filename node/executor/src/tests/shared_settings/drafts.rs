@@ -60,6 +60,63 @@ fn a_draft_is_undone_unless_it_becomes_the_next_map() {
 }
 
 #[test]
+fn only_its_transaction_sees_a_draft() {
+    for is_committed in [false, true] {
+        let mut server = Server::new();
+        let t = &mut server.nodes[0].t;
+        let (feed, [author, ann, other]) = (attach(t), [(); 3].map(|()| t.connect()));
+        receive(t, 1, "'user ann' 1 0 '' 'on nopass +ping'");
+        t.send(ann, "AUTH ann any\n");
+        t.slice_scripts();
+        t.send(
+            author,
+            "MULTI\nACL DELUSER ann\nACL SETUSER ann on nopass +@all\nACL SETUSER bob on >pw +psync\n\
+             EVAL \"for i = 1, 200000 do end\" 0\nACL USERS\nEXEC\n",
+        );
+        fetch(t, &feed);
+        assert!(t.ex.scripts.is_paused() && t.ex.access.users.find(b"bob").is_none());
+        t.finish_scripts();
+        t.pass(0);
+        t.send(ann, "PING\nECHO x\n");
+        assert!(t.read(ann).starts_with("+OK\n+PONG\n-NOPERM"));
+        let admits_bob = |t: &mut Test| {
+            t.send(other, "AUTH bob pw\n");
+            [
+                t.read(other) == "+OK\n",
+                t.ex.access.shared_logins().of(b"bob").is_some(),
+            ]
+        };
+        ProposeDraft().execute(&mut t.ex).expect("a draft");
+        assert_eq!(admits_bob(t), [false; 2]);
+        ConcludeDraft(is_committed).execute(&mut t.ex);
+        assert_eq!(t.ex.is_over(ann), is_committed);
+        assert_eq!(admits_bob(t), [is_committed; 2]);
+        finish(t, &feed, true);
+        assert_eq!(t.read(author).contains("bob"), is_committed);
+    }
+}
+
+#[test]
+fn a_drafted_deletion_stops_the_changes_that_follow_it() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (feed, admin, ann) = (attach(t), t.connect(), t.connect());
+    receive(t, 1, "'user ann' 1 0 '' 'on nopass ~* &* +@all'");
+    t.send(admin, "ACL DELUSER ann\n");
+    t.send(ann, "AUTH ann any\nACL SETUSER ann on\n");
+    let changes = feed.take_changes();
+    assert_eq!(
+        settings::execute_change(&mut t.ex, &changes[0]).reply,
+        b":1\r\n"
+    );
+    assert!(
+        settings::execute_change(&mut t.ex, &changes[1])
+            .reply
+            .starts_with(b"-NOPERM")
+    );
+}
+
+#[test]
 fn revocations_and_deletions_are_bounded() {
     let mut server = Server::new();
     let feed = attach(&mut server.nodes[0].t);

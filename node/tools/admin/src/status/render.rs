@@ -210,8 +210,13 @@ fn activity(status: &Status, style: Style) -> Vec<String> {
         Some(ms) => Some(format!("Archive: {} behind", span(ms.div_ceil(1000)))),
         None => is_known.then(|| "No continuous backup is running.".to_owned()),
     };
+    let role = status
+        .settings_shard
+        .iter()
+        .filter(|_| status.shards.len() > 1);
     running
         .chain(migrations)
+        .chain(role.map(|it| format!("Shard {it} orders the changes of users and settings.")))
         .chain(archive)
         .map(|line| style.paint(&line, PLAIN))
         .collect()
