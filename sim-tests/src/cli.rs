@@ -26,6 +26,7 @@ Usage: cargo sim [OPTION]...
                      server: a durable server, with clients that are not cluster-aware (one in seven)
                      shapes: the planner founds a cluster and takes it through random shapes (two in 21)
                      forwarding: clients of a proxy and of surviving nodes must not notice faults (one in 17)
+  --shards N         instead, form one cluster of N shards (at least 2) that then loses a zone
   --jobs N           seeds to run in parallel (default: the number of CPUs)
   --planted          inject each known bug in turn, and count the seeds that catch it
   --sample N         inject N of the known bugs in turn, and stop at the first seed that catches each
@@ -112,6 +113,7 @@ struct Options {
     explore: Option<u32>,
     soak: Option<Duration>,
     subject: Option<Subject>,
+    shards: Option<usize>,
     jobs: usize,
     injected: bool,
     sample: Option<usize>,
@@ -173,6 +175,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
         explore: None,
         soak: None,
         subject: None,
+        shards: None,
         jobs: std::thread::available_parallelism().map_or(1, usize::from),
         injected: false,
         sample: None,
@@ -192,6 +195,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
             "--rotation" => o.rotation = number(value()?)?,
             "--from" => o.from = number(value()?)?,
             "--explore" => o.explore = Some(number(value()?)? as u32),
+            "--shards" => o.shards = Some((number(value()?)? as usize).max(2)),
             "--jobs" => o.jobs = (number(value()?)? as usize).max(1),
             "--soak" => {
                 let text = value()?;
@@ -236,6 +240,11 @@ pub fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    if let Some(shards) = options.shards {
+        crate::sim::steps::observe();
+        crate::sim::large::run(shards, options.seed.unwrap_or(options.from));
+        return ExitCode::SUCCESS;
+    }
     if options.injected {
         return injected(&options);
     }

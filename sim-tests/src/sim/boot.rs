@@ -457,7 +457,7 @@ fn note_end(
 ///
 /// `load` is the time to load its RDB file or, for a durable shard, each chunk of an external
 /// server's file. `watch` creates a future that monitors the executor for as long as it runs.
-async fn run<W: Future<Output = ()>>(
+pub(super) async fn run<W: Future<Output = ()>>(
     machine: &Machine,
     arguments: &[String],
     load: Duration,

@@ -13,6 +13,7 @@ mod expiries;
 pub mod files;
 pub mod formation;
 mod forwarding;
+pub mod large;
 mod listings;
 pub mod log_app;
 pub mod log_subject;

@@ -40,6 +40,27 @@ pub struct Machine {
 }
 
 impl Machine {
+    pub(super) fn new(
+        index: usize,
+        ip: Ipv4Addr,
+        disk: SimDisk,
+        skew_ms: i64,
+        level: Level,
+        record: Recorder,
+    ) -> Machine {
+        Machine {
+            index,
+            // A simulator process runs a single seed, so these leaks are bounded.
+            address: Box::leak(Box::new(AtomicU32::new(ip.into()))),
+            skew_ms: Box::leak(Box::new(AtomicI64::new(skew_ms))),
+            disk,
+            heap: Arc::new(Heap::new(record)),
+            release: Arc::new(Release::new(level)),
+            stalls: Arc::default(),
+            executor: Arc::default(),
+        }
+    }
+
     /// Returns the machine's current IP address.
     pub fn ip(&self) -> IpAddr {
         IpAddr::V4(Ipv4Addr::from(self.address.load(Ordering::Relaxed)))
@@ -160,21 +181,8 @@ impl World {
                 io_error: plan.stress.first_io_error,
                 ..Faults::default()
             });
-            // A simulator process runs a single seed, so these leaks are bounded.
-            let skew_ms: &'static AtomicI64 = Box::leak(Box::new(AtomicI64::new(
-                plan.skew_ms.get(index).copied().unwrap_or(0),
-            )));
-            let address: &'static AtomicU32 = Box::leak(Box::new(AtomicU32::new(ip.into())));
-            let machine = Machine {
-                index,
-                address,
-                disk,
-                skew_ms,
-                heap: Arc::new(Heap::new(record.clone())),
-                release: Arc::new(Release::new(level)),
-                stalls: Arc::default(),
-                executor: Arc::default(),
-            };
+            let skew_ms = plan.skew_ms.get(index).copied().unwrap_or(0);
+            let machine = Machine::new(index, ip, disk, skew_ms, level, record.clone());
             let (process, on) = (process.clone(), machine.clone());
             let handle = Handle::current()
                 .create_node()
