@@ -3,7 +3,7 @@
 //! ```text
 //! change    1                            a fence
 //!           2 | sequence 8 | pair...     a write
-//! snapshot  active 1 | sequence 8 | pair...
+//! snapshot  state 1 | sequence 8 | pair...   0 fenced, 1 active, 2 replaced
 //! pair      length 4 | key | length 4 | value, which is empty to remove the key
 //! ```
 //!
@@ -22,6 +22,8 @@ pub struct Table {
     pub sequence: u64,
     /// Whether the last of them was a write, so that no other shard has taken over since.
     pub is_active: bool,
+    /// Whether an operator has since given up this shard, and assigned slot 0 to another.
+    pub is_replaced: bool,
     pub values: Tree<Vec<u8>>,
 }
 
@@ -59,6 +61,7 @@ impl Table {
                 let (sequence, pairs) = rest.split_first_chunk()?;
                 if u64::from_be_bytes(*sequence) == self.sequence {
                     self.put(pairs)?;
+                    self.is_replaced = false;
                     (self.sequence, self.is_active) = (self.sequence.wrapping_add(1), true);
                 }
             }
@@ -80,13 +83,19 @@ impl Table {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = write(self.sequence, self.values.iter());
-        bytes[0] = self.is_active.into();
+        bytes[0] = if self.is_replaced {
+            2
+        } else {
+            self.is_active.into()
+        };
         bytes
     }
 
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Table> {
+        let state = bytes.try_get_u8().ok()?;
         let mut table = Table {
-            is_active: bytes.try_get_u8().ok()? == 1,
+            is_active: state == 1,
+            is_replaced: state == 2,
             sequence: bytes.try_get_u64().ok()?,
             values: Tree::default(),
         };

@@ -85,6 +85,11 @@ fn memory_limits_logins_and_upgrades_take_effect_and_replay() {
 }
 
 #[test]
+fn a_cluster_forms_and_survives_the_loss_of_a_zone() {
+    sim("--shards 4", 0);
+}
+
+#[test]
 fn a_caught_bug_fails_the_run_and_its_replay() {
     let report = sim("--sample 1 --rotation 1 --subject log", 0);
     let caught = report.lines().find(|line| line.starts_with("caught"));

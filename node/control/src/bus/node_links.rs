@@ -9,7 +9,7 @@ use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Login, SharedLogins};
 use holdfast_executor::settings::{Arrival, Feed, node_login, user_key};
-use holdfast_ids::{NodeId, ShardId};
+use holdfast_ids::{NodeId, SLOTS, ShardId};
 use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_raft_log::injected_bugs::injected;
@@ -41,6 +41,9 @@ pub(crate) struct View {
     pub shards: BTreeMap<NodeId, ShardId>,
     /// The owner of slot 0, unless it is known to be plain.
     pub first_shard: Option<ShardId>,
+    /// Whether this node may be about to join a cluster: it is meeting a node or lacks slots, and
+    /// knows no other owner of slots.
+    pub may_join: bool,
     /// `replicate-settings`.
     pub is_enabled: bool,
     /// `durability-timeout`.
@@ -304,6 +307,10 @@ impl NodeLinks {
                 .map(|it| (it.id, it.shard))
                 .collect(),
             first_shard: first.filter(is_durable).map(|it| it.shard),
+            may_join: owners().next().is_none()
+                && nodes
+                    .iter()
+                    .any(|it| it.handshake || it.myself && it.slots.len() < SLOTS.into()),
             me: bus.my_id(),
             has_slots,
             arrival,

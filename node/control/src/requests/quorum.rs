@@ -462,7 +462,8 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
             }
             Err(ShardStillNeeded::OrdersSettings) => {
                 "The owner of slot 0 has not taken over users and settings from this shard yet: see \
-                 holdfast status. If that owner is permanently lost, run CLUSTER FORGET for its nodes"
+                 holdfast status. If that owner is lost or has forgotten this node, run CLUSTER \
+                 FORGET for its nodes here"
                     .into()
             }
             Err(ShardStillNeeded::HandsOff(slots)) => format!(

@@ -12,13 +12,11 @@ use holdfast_executor::mailbox::ExecutorGone;
 use holdfast_executor::requests::{
     ConcludeDraft, DraftUpkeep, ExecuteChange, FinishChange, ProposeDraft,
 };
-use holdfast_executor::settings::{Change, Outcome, UNCERTAIN, UNRECORDED, node_login};
+use holdfast_executor::settings::{Change, Outcome, UNCERTAIN, UNRECORDED};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Group, spawn};
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -27,9 +25,6 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TRANSACTION_LIMIT: Duration = Duration::from_millis(500);
 /// Limits the commands in one draft, because each takes time for those before it.
 const BATCH_MAX: usize = 64;
-
-/// The hashes of node keys.
-type Keys = Vec<(NodeId, Vec<u8>)>;
 
 impl Replicator {
     pub(super) async fn serve_changes(self: Arc<Self>) -> Result<(), ExecutorGone> {
@@ -92,11 +87,13 @@ impl Replicator {
         };
         // A later transaction gets a turn of its own, and fails if another change precedes that.
         let _ = timeout(TRANSACTION_LIMIT, transactions).await;
+        self.progress().is_spreading = true;
         let is_committed = self.commit_draft(turn).await?;
         drop(drafting);
         if is_committed {
             self.spread(self.collect(opening).await.0).await;
         }
+        self.progress().is_spreading = false;
         self.finish(outcomes, is_committed).await
     }
 
@@ -163,7 +160,10 @@ impl Replicator {
     }
 
     /// Has the primary commit what this node has executed. Returns whether that has succeeded.
-    async fn commit_draft(self: &Arc<Self>, mut turn: Turn) -> Result<bool, ExecutorGone> {
+    pub(super) async fn commit_draft(
+        self: &Arc<Self>,
+        mut turn: Turn,
+    ) -> Result<bool, ExecutorGone> {
         let Some(draft) = self.executor.run(ProposeDraft()).await? else {
             return Ok(true);
         };
@@ -176,67 +176,6 @@ impl Replicator {
         let is_committed = matches!(timeout(self.time_limit(), committing).await, Ok(Ok(_)));
         self.executor.run(ConcludeDraft(is_committed)).await?;
         Ok(is_committed)
-    }
-
-    /// Returns the reachable nodes whose keys the map lacks.
-    fn keyless(&self) -> BTreeSet<NodeId> {
-        let (view, map) = (self.links.settings_view(), self.map());
-        let mut nodes = &self.peers(&view) & &view.reachable;
-        nodes.retain(|node| map.value(node_login(*node).as_bytes()).is_none());
-        nodes
-    }
-
-    async fn key_of(self: Arc<Self>, node: NodeId) -> io::Result<(NodeId, Vec<u8>)> {
-        // With the map, the node saves its key.
-        let mut session = self.clone().open(node).await?;
-        let hash = self.ask(&mut session, Kind::Key, "").await;
-        Ok((node, hash.map_err(io::Error::other)?.into()))
-    }
-
-    async fn collect_keys(self: &Arc<Self>) -> Keys {
-        let requests = self
-            .keyless()
-            .into_iter()
-            .map(|node| self.clone().key_of(node));
-        Exchanges::start(EXCHANGE_LIMIT, requests).all().await
-    }
-
-    pub(super) async fn commit_upkeep(
-        self: &Arc<Self>,
-        turn: Result<Turn, String>,
-        keys: Keys,
-    ) -> Result<(), String> {
-        let (turn, _drafting) = (turn?, self.drafting.lock().await);
-        let drafted = self.executor.run(DraftUpkeep(keys)).await;
-        match drafted.and(self.commit_draft(turn).await) {
-            Ok(true) => Ok(()),
-            _ => Err("A change of users or settings was not committed in time".into()),
-        }
-    }
-
-    /// Commits the changes that no client waits for. The primary also registers new nodes' keys.
-    pub(super) async fn upkeep(self: Arc<Self>) -> Result<(), String> {
-        let Some(order) = self.map().order() else {
-            return Ok(());
-        };
-        // A client's draft needs no upkeep once it is concluded.
-        drop(self.drafting.lock().await);
-        let mut is_due = self.feed.needs_upkeep.load(Relaxed);
-        let (mut keys, is_primary) = (Vec::new(), self.leads(order.shard));
-        if is_primary {
-            keys = self.collect_keys().await;
-            let own = node_login(self.links.settings_view().me);
-            is_due |= !keys.is_empty() || self.map().value(own.as_bytes()).is_none();
-        }
-        if is_due {
-            self.commit_upkeep(self.await_turn().await, keys).await?;
-        }
-        match is_primary.then(|| self.keyless().pop_first()).flatten() {
-            Some(node) => Err(format!(
-                "Cannot exchange users and settings with node {node}"
-            )),
-            None => Ok(()),
-        }
     }
 
     /// Saves this node's settings, and replies to the commands that wait only for that.

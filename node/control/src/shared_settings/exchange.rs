@@ -15,6 +15,8 @@ use tokio::time::timeout;
 /// How long an accepted connection may stay open.
 const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 128;
+/// The length of a SHA-256 hash in hexadecimal.
+const KEY_HASH_DIGITS: usize = 64;
 /// The time limit for an exchange that nothing depends on.
 pub const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
 /// How long the first response waits for this node's disk. The caller sends its changes only after
@@ -235,6 +237,11 @@ impl Replicator {
                 || self.members(&view).contains(&sender);
             if request.kind.has_text() && is_known {
                 self.update_standing().await;
+                if request.kind == Kind::Key && request.text.len() == KEY_HASH_DIGITS {
+                    self.progress()
+                        .offered_keys
+                        .insert(sender, request.text.clone().into());
+                }
                 let (kind, text) = match self.answer(request.kind, request.text, &mut turn).await {
                     Ok(text) => (Kind::Done, text),
                     Err(why) => (Kind::Refused, why),

@@ -3,6 +3,7 @@
 //!
 //! - `changes`: takes a client's command through the log to all reachable nodes.
 //! - `turns`: finds the primary that orders changes.
+//! - `upkeep`: commits the changes that no client waits for.
 //! - `primary`: commits changes in this node's shard.
 //! - `takeover`: makes this node's shard the one that orders changes.
 //! - `merged`: replaces `changes` until the map is converted.
@@ -20,6 +21,7 @@ mod takeover;
 #[cfg(all(test, not(madsim)))]
 mod tests;
 mod turns;
+mod upkeep;
 mod wire;
 
 use crate::bus::node_links::{NodeLinks, SharedSettings, View};
@@ -52,6 +54,8 @@ struct Progress {
     digests: BTreeMap<NodeId, Digest>,
     /// The editions whose digests other nodes have received.
     editions: wire::Editions,
+    /// The hashes of the new keys that other nodes have asked this one to register.
+    offered_keys: BTreeMap<NodeId, Vec<u8>>,
 }
 
 pub(crate) struct Replicator {

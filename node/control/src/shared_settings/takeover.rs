@@ -126,6 +126,10 @@ impl Replicator {
 
     async fn try_take_over(self: &Arc<Self>, log: LogView) -> Result<LogView, String> {
         let view = self.links.settings_view();
+        // A new order would replace the users of the cluster whose lost slots this shard is taking.
+        if self.is_cluster() && view.may_join && !self.map().is_closed() {
+            return Err("the cluster is still being formed. Assign all slots".into());
+        }
         let reachable = view
             .reachable
             .iter()

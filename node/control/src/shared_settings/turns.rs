@@ -126,7 +126,10 @@ impl Replicator {
         Err(match self.ordering_shards() {
             _ if !why.is_empty() => why,
             _ if !self.progress().is_started => "This node is still starting".into(),
-            [_, Some(shard)] | [Some(shard), _] => format!(
+            [Some(shard), None] => format!(
+                "No durable shard owns slot 0 to take over users and settings from shard {shard}"
+            ),
+            [_, Some(shard)] => format!(
                 "This node cannot reach a quorum of shard {shard}, which orders the changes of \
                  users and settings"
             ),

@@ -56,7 +56,7 @@ pub enum Kind {
     Survey = 9,
     /// Like `Survey`, after committing a fence.
     Fence = 10,
-    /// Request: respond with the hash of your node key.
+    /// Request: respond with the hash of your node key, and register mine if it is included.
     Key = 11,
     /// Response with the result.
     Done = 12,

@@ -75,7 +75,8 @@ fn nodes(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn finalize(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    match ex.core.finalized.is_complete() {
+    let merges = ex.settings_role().is_some_and(|it| it.is_merged());
+    match ex.core.finalized.is_complete() && !merges {
         true => write::ok(ex.core.out(id)),
         false => ex.core.defer(id, argv),
     }

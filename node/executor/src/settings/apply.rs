@@ -1,9 +1,9 @@
 //! Applies the [replicated map](crate::settings) to this node.
 
 use super::file_io::Reads;
-use super::files::{read_superseded_edits, take_edits};
+use super::files::{apply_edited_users, read_superseded_edits, take_edits};
 use super::late_logins::{close_late_logins, warn_of_late_changes};
-use super::passwords::adopt_passwords;
+use super::passwords::{adopt_passwords, shares_password};
 use super::{copies, drafts, merged, upkeep};
 use crate::acl;
 use crate::acl::may_run;
@@ -45,6 +45,7 @@ pub(crate) fn restore_settings(ex: &mut Executor, feed: Arc<Feed>, mut state: St
     ex.shared_settings.state = state;
     take_edits(ex);
     apply_all_settings(ex);
+    apply_edited_users(ex);
     ex.access.end_grace();
     if acl::replicates_settings(ex) {
         ex.access.warn_of_unused_passwords(&ex.core.config);
@@ -102,6 +103,7 @@ pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {
         ex.shared_settings.postponed.clear();
         ex.shared_settings.upkeep = Default::default();
         adopt_passwords(ex);
+        ex.shared_settings.log.left = ex.shared_settings.state.map.order().map(|it| it.lineage);
         ex.shared_settings.state.leave_cluster();
         // The versions of one writer must not start again.
         ex.shared_settings.writer = ex.core.host.seed();
@@ -118,8 +120,16 @@ pub(super) fn publish_settings(ex: &mut Executor) {
     let superseded = ex.shared_settings.changed_parts();
     let SharedSettings { state, upkeep, .. } = &mut ex.shared_settings;
     for (key, parts) in &superseded {
-        if let Some(edit) = upkeep.edits.get(key) {
-            state.files.read(key, edit.as_ref(), *parts);
+        if let Some(edit) = upkeep.edits.get(key)
+            && !state
+                .files
+                .read(key, edit.as_ref(), *parts)
+                .edited
+                .is_empty()
+            && state.value(key) != *edit
+        {
+            let key = String::from_utf8_lossy(key);
+            warn!("A change that this node had missed overrides the edit of '{key}' in its files");
         }
     }
     let reads = Reads::for_record(ex);
@@ -128,6 +138,7 @@ pub(super) fn publish_settings(ex: &mut Executor) {
         feed.is_reading_files.send_replace(true);
     }
     let is_replicating = acl::replicates_settings(ex);
+    let admits_all = is_replicating || shares_password(ex);
     let shared = &mut ex.shared_settings;
     shared
         .state
@@ -137,10 +148,10 @@ pub(super) fn publish_settings(ex: &mut Executor) {
     }
     let map = &shared.state.map;
     // A node with its own users still receives the map, whose keys must not bypass its password. It
-    // keeps only those that it had admitted while it required one.
+    // needs the same password as the map, or keeps those that it had admitted while it required one.
     let (own, logins) = (node_login(shared.standing.me), ex.access.shared_logins());
     let is_admitted = |login: &[u8]| {
-        is_replicating
+        admits_all
             || !ex.core.finalized.is_complete()
             || login == own.as_bytes()
             || !ex.access.needs_no_login() && logins.of(login).is_some()

@@ -24,7 +24,12 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
     // Without a horizon, the map has never had the keys that it lacks.
     let is_joining = lineage(&old) != lineage(&state.map) && state.map.horizon().is_none();
-    if old.is_ordered() && old.is_far_behind(&state.map) {
+    if old.is_ordered() && !old.is_blank() && lineage(&old) != lineage(&state.map) {
+        tracing::warn!(
+            "The owner of slot 0 comes from another cluster, whose users and settings now apply. \
+             Check ACL LIST on each node"
+        );
+    } else if old.is_ordered() && old.is_far_behind(&state.map) {
         tracing::warn!(
             "Deleted users were forgotten while this node was out of contact, so it may keep a \
              deleted user that only its own files declare. Check ACL LIST"

@@ -169,6 +169,21 @@ pub(super) fn take_edits(ex: &mut Executor) {
     (ex.shared_settings).note_for_rollback(&ex.core, &ex.core.config, &values, |_| true);
 }
 
+/// Applies the edits of users to this node, whose files must not have to wait for another shard.
+pub(super) fn apply_edited_users(ex: &mut Executor) {
+    let mut all = Consequences::default();
+    for (key, value) in ex.shared_settings.upkeep.edits.clone() {
+        let state = &ex.shared_settings.state;
+        let reading = state.files.clone().read(&key, value.as_ref(), Parts::ALL);
+        if let Subject::User(name) = Subject::of(&key)
+            && let Some(change) = change_by(&state.map, name, &reading, state.value(&key), false)
+        {
+            drafts::set_user(ex, name, change.after.as_deref(), &mut all);
+        }
+    }
+    ex.access.after_users_change(&mut ex.core, None, &all);
+}
+
 pub(super) fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
     let map = &mut ex.shared_settings.state.map;
     let (current, shown) = (map.effective(&key), String::from_utf8_lossy(&key));

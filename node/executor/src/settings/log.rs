@@ -56,6 +56,8 @@ pub(crate) struct Log {
     lines: Tree<Vec<u8>>,
     map: Map,
     waiters: Vec<Waiter>,
+    /// The lineage of the cluster that this node has last left.
+    pub(super) left: Option<u64>,
 }
 
 impl Log {
@@ -112,7 +114,7 @@ pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
     let is_relevant = |logged: Order| match own.order() {
         Some(own) if own.lineage == logged.lineage => own < logged,
         Some(_) => table.is_active,
-        None => table.is_active || own.is_closed(),
+        None => table.is_active || own.is_closed() && shared.log.left != Some(logged.lineage),
     };
     if logged.is_some_and(is_relevant) {
         let received = Received::fresh(shared.log.map.clone(), own);
@@ -155,9 +157,15 @@ impl Executor {
     /// Returns whether this shard has passed on slot 0, but may still have the only copy of a change.
     /// A fence does not end that, because the successor may fail before its commit.
     pub(crate) fn awaits_settings_takeover(&self) -> bool {
-        self.shared_settings.standing.first_shard.is_some()
-            && (self.core.shard.journal.slots().zip(self.latest_order()))
-                .is_some_and(|(slots, order)| order.shard == slots.shard() && !slots.owns(0))
+        let replica = self.core.shard.journal.quorum().map(|it| it.replica());
+        replica
+            .zip(self.latest_order())
+            .is_some_and(|(replica, order)| {
+                order.shard == replica.slots().shard()
+                    && !replica.slots().owns(0)
+                    && !replica.state().settings.is_replaced
+                    && self.shared_settings.standing.first_shard.is_some()
+            })
     }
 }
 

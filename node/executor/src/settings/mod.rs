@@ -251,7 +251,7 @@ pub(crate) struct SharedSettings {
 impl SharedSettings {
     /// Returns whether this node has restarted, and has yet to ask for the changes that it missed.
     pub fn may_be_outdated(&self) -> bool {
-        !self.standing.has_caught_up && !self.state.map.is_empty()
+        !self.standing.has_caught_up && !self.state.map.is_blank()
     }
 
     /// Returns the monotonic time of a revocation. A saved time is converted only when it is

@@ -39,6 +39,11 @@ impl Map {
         self.value(ORDER).is_some()
     }
 
+    /// Returns whether the map has no users, directives or node keys.
+    pub fn is_blank(&self) -> bool {
+        self.keys().all(|key| key == ORDER)
+    }
+
     pub fn order(&self) -> Option<Order> {
         let mut words = str::from_utf8(self.value(ORDER)?).ok()?.split(' ');
         Some(Order {

@@ -9,7 +9,7 @@ use crate::acl::directive_for;
 use crate::core::control::ToControl;
 use crate::executor::Executor;
 use crate::settings::files::{Files, is_open};
-use crate::settings::user_key;
+use crate::settings::{Rules, user_key};
 use holdfast_acl::PasswordHash;
 use holdfast_config::{Config, DIRECTIVES, lookup, split_args};
 use tokio::sync::oneshot;
@@ -52,6 +52,17 @@ pub(crate) fn note_password(ex: &mut Executor, user: &[u8], password: &[u8]) {
         let seen = &mut ex.shared_settings.seen_passwords;
         seen.insert(user.into(), password.into());
     }
+}
+
+/// Returns whether this node accepts one of the passwords with which the map lets nodes log in.
+pub(super) fn shares_password(ex: &Executor) -> bool {
+    let name = user_of(&ex.core.config, "primaryauth");
+    let shared = ex.shared_settings.state.map.effective(&user_key(name));
+    let hashes = Rules::parse(&shared.unwrap_or_default()).passwords;
+    let own = ex.access.users.find(name).map(|it| it.1.passwords());
+    own.into_iter()
+        .flatten()
+        .any(|it| hashes.contains(&it.to_hex()))
 }
 
 fn is_user_replicated(ex: &Executor, user: &[u8]) -> bool {

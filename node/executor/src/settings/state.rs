@@ -121,6 +121,7 @@ impl State {
             !self.early.is_empty() && (self.is_early_local || arrival == Arrival::Joiner);
         if arrival == Arrival::Founder
             && is_replicating
+            && !self.early.is_empty()
             && !self.is_early_local
             && !self.map.is_closed()
         {

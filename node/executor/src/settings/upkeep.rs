@@ -2,7 +2,7 @@
 
 use super::drafts::{self, Values};
 use super::files::take_edit;
-use super::{Arrival, Entry, Parts, SharedSettings, node_login};
+use super::{Arrival, Entry, Parts, SharedSettings, Subject, node_login};
 use crate::acl;
 use crate::executor::Executor;
 use holdfast_ids::NodeId;
@@ -76,6 +76,12 @@ pub(super) fn perform(ex: &mut Executor, mut keys: Vec<(NodeId, Vec<u8>)>) {
             (ex.shared_settings.state.files.clone()).read(&key, value.as_ref(), Parts::ALL);
         if !reading.edited.is_empty() && !ex.shared_settings.drafts.has_changed(&key) {
             take_edit(ex, key.clone(), &reading);
+        }
+        // This node has applied the edit at startup, and must not keep what the map does not get.
+        if let (Subject::User(name), Some(entry)) = (Subject::of(&key), latest.get(&key))
+            && !ex.shared_settings.drafts.has_changed(&key)
+        {
+            drafts::set_user(ex, name, entry.value.as_deref(), &mut Default::default());
         }
         drafts::open(ex).read.entry(key).or_insert(value);
     }

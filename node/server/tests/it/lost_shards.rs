@@ -37,7 +37,7 @@ fn primaries_in(mut cluster: Cluster, count: u32) -> (Cluster, Vec<NodeRef>) {
 
 /// Adds a second voter to a single-node shard.
 #[track_caller]
-fn add_replica(cluster: &mut Cluster, primary: NodeRef) -> NodeRef {
+pub fn add_replica(cluster: &mut Cluster, primary: NodeRef) -> NodeRef {
     let replica = cluster.add_node(&["durability quorum", "cluster-require-full-coverage no"]);
     cluster.start(replica);
     cluster.meet(primary, replica);

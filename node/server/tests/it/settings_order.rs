@@ -16,6 +16,12 @@ fn saved(cluster: &Cluster, node: NodeRef) -> String {
     fs::read_to_string(cluster.node_dir(node).join("raft/settings")).unwrap_or_default()
 }
 
+fn remove_settings(cluster: &Cluster, node: NodeRef) {
+    for name in ["raft/settings", "raft/settings.copy"] {
+        fs::remove_file(cluster.node_dir(node).join(name)).unwrap();
+    }
+}
+
 /// Waits until `nodes` have saved a map that the shard of `member` orders.
 fn wait_for_role(cluster: &mut Cluster, nodes: &[NodeRef], member: NodeRef) {
     let shard = shard_of(cluster, member);
@@ -96,6 +102,66 @@ fn logins_outlast_the_shard_and_its_role_can_be_reassigned() {
     wait(&mut cluster, &[b], "ACL SETUSER ann >more", "OK");
     wait(&mut cluster, &[b, c], "AUTH ann more", "OK");
     check(&cluster, &[b, c], "AUTH ann pw", "OK");
+
+    // The lost shard returns, and finds that it has been replaced.
+    cluster.start(a);
+    wait(
+        &mut cluster,
+        &[a],
+        "HOLDFAST REPORT",
+        "\"slots\":[],\"migrations\"",
+    );
+    if reply(&cluster, a, "ACL DELUSER ann") == "1" {
+        wait(&mut cluster, &[b], "AUTH ann pw", "WRONGPASS");
+    }
+}
+
+#[test]
+fn an_empty_node_with_slot_0_does_not_replace_the_users() {
+    let (mut cluster, all @ [a, b, c]) = three_shards("");
+    wait_for_role(&mut cluster, &all, a);
+    wait(&mut cluster, &[b], "ACL SETUSER ann on >pw", "OK");
+    let forget = format!("CLUSTER FORGET {}", cluster.id(a));
+    cluster.kill(a);
+    for node in [b, c] {
+        wait(
+            &mut cluster,
+            &[node],
+            &format!("{forget}; CLUSTER INFO"),
+            "known_nodes:2",
+        );
+    }
+    let new = cluster.add_node(&[]);
+    cluster.start(new);
+    wait(&mut cluster, &[new], "HOLDFAST FINALIZE", "OK");
+    cluster.add_slots(new, 0, 0);
+    wait(
+        &mut cluster,
+        &[new],
+        "HOLDFAST REPORT",
+        "still being formed",
+    );
+    check(
+        &cluster,
+        &[new],
+        &format!("CLUSTER MEET 127.0.0.1 {}", cluster.port(b)),
+        "OK",
+    );
+    wait(&mut cluster, &[new], "AUTH ann pw", "OK");
+}
+
+#[test]
+fn a_lost_node_key_is_replaced_after_a_change_of_the_password() {
+    let (mut cluster, all @ [a, b, _]) = three_shards("");
+    wait_for_role(&mut cluster, &all, a);
+    let replica = crate::lost_shards::add_replica(&mut cluster, b);
+    wait(&mut cluster, &[a], "ACL SETUSER default >pw", "OK");
+    wait(&mut cluster, &[b, replica], "PING", "NOAUTH");
+    cluster.kill(replica);
+    remove_settings(&cluster, replica);
+    cluster.spawn(replica);
+    wait(&mut cluster, &[replica], "PING", "NOAUTH");
+    wait(&mut cluster, &[replica], "AUTH pw; ACL SETUSER ann", "OK");
 }
 
 #[test]
@@ -209,9 +275,7 @@ fn the_log_and_its_snapshots_have_the_users() {
     });
     wait(&mut cluster, &[node], "ACL SETUSER bob on >two", "OK");
     cluster.kill(node);
-    for name in ["raft/settings", "raft/settings.copy"] {
-        fs::remove_file(cluster.node_dir(node).join(name)).unwrap();
-    }
+    remove_settings(&cluster, node);
     cluster.spawn(node);
     wait(&mut cluster, &[node], "AUTH bob two", "OK");
     check(&cluster, &[node], "AUTH ann one", "OK");

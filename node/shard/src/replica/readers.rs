@@ -82,6 +82,12 @@ impl Replica {
         if self.state.settings.is_active && (has_left || matches!(record, SlotRecord::Rebuilt)) {
             self.state.settings.fence();
         }
+        // The successor has not fenced a shard that was forgotten.
+        let is_replaced = matches!(record, SlotRecord::PutAside { slots, .. } if slots.contains(0));
+        if is_replaced && self.state.settings.sequence > 0 {
+            self.state.settings.fence();
+            self.state.settings.is_replaced = true;
+        }
         if let Some(history) = &mut self.state.history {
             history.on_record(index, record, &self.slots);
         }

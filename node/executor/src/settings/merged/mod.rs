@@ -105,7 +105,7 @@ pub(super) fn compact(shared: &mut SharedSettings, is_convenient: bool) {
 /// Adds the hash of this node's key, once the node may need it to log in.
 pub(super) fn register_key(shared: &mut SharedSettings, has_password: bool, now: Now) {
     let (state, standing) = (&mut shared.state, &shared.standing);
-    if state.map.is_ordered() || !standing.is_attached || state.map.is_empty() && !has_password {
+    if state.map.is_ordered() || !standing.is_attached || state.map.is_blank() && !has_password {
         return;
     }
     let login = node_login(standing.me).into_bytes();

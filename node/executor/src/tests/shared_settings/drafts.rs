@@ -150,3 +150,39 @@ fn a_file_does_not_restore_a_user_whose_deletion_is_forgotten() {
     settings::restore_settings(&mut t.ex, Default::default(), saved);
     assert!(t.ex.access.users.find(b"ann").is_none());
 }
+
+#[test]
+fn an_edited_user_applies_to_its_node_before_the_commit() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let declare = |t: &mut Test, rules| t.ex.access.users.replace(t.ex.core.table, b"ann", rules);
+    declare(t, b"on nopass").unwrap();
+    let feed = attach(t);
+    receive(t, 1, "'user ann' 1 0 '' 'on nopass +get'");
+    declare(t, b"off nopass").unwrap();
+    settings::restore_settings(&mut t.ex, Default::default(), feed.latest().state.clone());
+    assert!(t.ex.access.users.authenticate(b"ann", b"").is_none());
+}
+
+#[test]
+fn a_node_with_its_own_users_admits_node_keys_only_with_the_same_password() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (_feed, client) = (attach(t), t.connect());
+    t.send(
+        client,
+        "CONFIG SET replicate-settings no\nACL SETUSER default >own\n",
+    );
+    for (revision, password) in [(1, "other"), (2, "own")] {
+        let hash = holdfast_acl::PasswordHash::of(password.as_bytes()).to_hex();
+        receive(
+            t,
+            revision,
+            &format!("'node 1' 1 0 '' {hash}\n'user default' 1 0 '' 'on #{hash}'"),
+        );
+        assert_eq!(
+            t.ex.access.shared_logins().of(b"node 1").is_some(),
+            password == "own"
+        );
+    }
+}
