@@ -41,6 +41,7 @@ pub(crate) struct View {
     pub shards: BTreeMap<NodeId, ShardId>,
     /// The owner of slot 0, unless it is known to be plain.
     pub first_shard: Option<ShardId>,
+    pub is_first_plain: bool,
     /// Whether this node may be about to join a cluster: it is meeting a node or lacks slots, and
     /// knows no other owner of slots.
     pub may_join: bool,
@@ -311,6 +312,7 @@ impl NodeLinks {
                 && nodes
                     .iter()
                     .any(|it| it.handshake || it.myself && it.slots.len() < SLOTS.into()),
+            is_first_plain: first.is_some_and(|it| !is_durable(&it)),
             me: bus.my_id(),
             has_slots,
             arrival,

@@ -179,7 +179,10 @@ impl Replicator {
 
     /// Takes over if that is due, and returns the new state of the log. The caller has the turn.
     pub(super) async fn take_over(self: &Arc<Self>, log: LogView) -> Result<LogView, String> {
-        if log.order.is_some() || !log.owns_first_slot || self.first_shard() != Some(log.shard) {
+        // A shard that has returned its slots to Valkey keeps the role.
+        let is_due =
+            self.first_shard() == Some(log.shard) || self.links.settings_view().is_first_plain;
+        if log.order.is_some() || !log.is_eligible || !is_due {
             return Ok(log);
         }
         let failed = |why| {

@@ -52,8 +52,17 @@ const UNCERTAIN_WITH_WRITES: &[u8] = b"-UNCERTAIN The transaction was executed, 
     users or settings is not saved. Repeat only that change; its writes may have taken effect\r\n";
 
 fn is_shared(ex: &Executor, verb: Verb, argv: &[&[u8]]) -> bool {
-    crate::acl::replicates_settings(ex)
-        && (verb != Verb::SetConfig || !shared_directives(argv).is_empty())
+    let is_replicating = crate::acl::replicates_settings(ex);
+    if verb != Verb::SetConfig {
+        return is_replicating;
+    }
+    // The command's own value decides whether its other directives need a draft.
+    let switch = argv
+        .chunks_exact(2)
+        .rfind(|it| it[0].eq_ignore_ascii_case(b"replicate-settings"))
+        .filter(|_| ex.shared_settings.state.map.is_ordered());
+    switch.map_or(is_replicating, |it| it[1].eq_ignore_ascii_case(b"yes"))
+        && !shared_directives(argv).is_empty()
 }
 
 /// Handles a client's command. One that concerns all nodes goes through the control thread,

@@ -332,8 +332,13 @@ pub(super) fn note_saved_users(ex: &mut Executor, write: &Write) {
     ex.shared_settings.io.contents.acl = Some(Ok(write.text.clone()));
     note_written(ex, &write.config, &write.values, is_user);
     // Deleting a saved user's line must revoke its access, as it does with `ACL LOAD`.
-    for key in write.values.keys().filter(|key| is_user(key)) {
-        ex.shared_settings.state.files.forget_absence(key);
+    let SharedSettings { state, upkeep, .. } = &mut ex.shared_settings;
+    for key in write
+        .values
+        .keys()
+        .filter(|key| is_user(key) && !upkeep.edits.contains_key(*key))
+    {
+        state.files.forget_absence(key);
     }
     publish_settings(ex);
 }
@@ -359,8 +364,10 @@ fn note_written(
     if ex.shared_settings.feed.is_none() {
         return;
     }
-    let state = &mut ex.shared_settings.state;
-    let keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
+    let SharedSettings { state, upkeep, .. } = &mut ex.shared_settings;
+    let mut keys: BTreeSet<_> = state.files.keys().chain(values.keys()).cloned().collect();
+    // An edit remains one until it is committed.
+    keys.retain(|key| !upkeep.edits.contains_key(key));
     for key in keys.iter().filter(|key| is_written(key)) {
         match state.change(key) {
             Some(_) => state.files.note_written(key, values.value(key)),

@@ -22,7 +22,8 @@ const ENTRY_BYTES_MAX: usize = 15 * MAP_BYTES_MAX;
 #[derive(Clone, Copy)]
 pub struct LogView {
     pub shard: ShardId,
-    pub owns_first_slot: bool,
+    /// Whether the shard owns slot 0, or was the last to order changes and has no successor.
+    pub is_eligible: bool,
     /// See [`holdfast_shard::settings::Table::sequence`].
     pub sequence: u64,
     /// The latest place in the order, if this shard orders the changes.
@@ -104,17 +105,24 @@ pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
     let (table, own) = (&replica.state().settings, &shared.state.map);
     shared.log.follow(&table.values)?;
     let logged = shared.log.map.order();
+    let shard = replica.slots().shard();
+    let lacks_successor = own.order().is_some_and(|it| it.shard == shard)
+        && shared.standing.first_shard.is_none()
+        && !table.is_replaced;
     let mut view = LogView {
-        shard: replica.slots().shard(),
-        owns_first_slot: replica.slots().owns(0) || ex.core.settings.mode.is_durable_server(),
+        shard,
+        is_eligible: lacks_successor
+            || replica.slots().owns(0)
+            || ex.core.settings.mode.is_durable_server(),
         sequence: table.sequence,
         order: logged.filter(|_| table.is_active),
     };
-    // An inactive table may date from a cluster that this node has left.
+    // The table may date from a cluster that this node has left.
     let is_relevant = |logged: Order| match own.order() {
         Some(own) if own.lineage == logged.lineage => own < logged,
+        _ if shared.log.left == Some(logged.lineage) => false,
         Some(_) => table.is_active,
-        None => table.is_active || own.is_closed() && shared.log.left != Some(logged.lineage),
+        None => table.is_active || own.is_closed(),
     };
     if logged.is_some_and(is_relevant) {
         let received = Received::fresh(shared.log.map.clone(), own);
@@ -218,7 +226,7 @@ pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::
         Proposal::Fence => (FENCE, None),
         Proposal::TakeOver { sequence } => {
             // A shard that has been drained meanwhile may be about to dissolve.
-            let shard = read(ex).filter(|it| it.owns_first_slot)?.shard;
+            let shard = read(ex).filter(|it| it.is_eligible)?.shard;
             let own = Some(&ex.shared_settings.state.map).filter(|it| it.is_closed())?;
             encode(
                 &ex.shared_settings.log,

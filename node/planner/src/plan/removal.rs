@@ -167,15 +167,18 @@ pub(super) fn check_settings_moved(matched: &Matched<'_>, shard: &str) -> Result
         .settings_role()
         .is_some_and(|it| !it.is_merged() && it.shard == shard);
     let owner = cluster.owners().find(|it| it.slots.contains(0));
-    match owner.filter(|it| has_role && it.is_durable && it.id != shard && !matched.shape.force) {
-        Some(owner) => Err(format!(
-            "shard {} has not taken over users and settings from shard {}: see holdfast status. If \
-             the latter is lost, pass --force",
-            owner.name(),
-            short_id(shard)
-        )),
-        None => Ok(()),
-    }
+    let is_awaited =
+        |it: &&Shard| has_role && it.is_durable && it.id != shard && !matched.shape.force;
+    let Some(owner) = owner.filter(is_awaited) else {
+        return Ok(());
+    };
+    let role = cluster
+        .primary_report(owner)
+        .and_then(|it| it.settings_role.as_ref());
+    Err(role.and_then(|it| it.obstacle.clone()).unwrap_or_else(|| {
+        let (owner, shard) = (owner.name(), short_id(shard));
+        format!("shard {owner} has not taken over users and settings from shard {shard}")
+    }))
 }
 
 fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {

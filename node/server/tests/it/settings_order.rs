@@ -117,6 +117,24 @@ fn logins_outlast_the_shard_and_its_role_can_be_reassigned() {
 }
 
 #[test]
+fn an_edit_outlasts_acl_save_while_the_shard_is_down() {
+    let (mut cluster, all @ [a, b, _]) = three_shards("");
+    wait_for_role(&mut cluster, &all, a);
+    let path = cluster.dir().join("users.acl");
+    fs::write(&path, "user ann on >old\n").unwrap();
+    cluster.configure(b, &format!("aclfile {}", path.display()));
+    restart(&mut cluster, &[b]);
+    wait(&mut cluster, &[b], "ACL SETUSER ann +get", "OK");
+    cluster.kill(a);
+    cluster.kill(b);
+    fs::write(&path, "user ann on >new\n").unwrap();
+    cluster.start(b);
+    wait(&mut cluster, &[b], "ACL SAVE", "OK");
+    cluster.start(a);
+    wait(&mut cluster, &all, "AUTH ann new", "OK");
+}
+
+#[test]
 fn an_empty_node_with_slot_0_does_not_replace_the_users() {
     let (mut cluster, all @ [a, b, c]) = three_shards("");
     wait_for_role(&mut cluster, &all, a);

@@ -1,6 +1,7 @@
 //! Tests for changes of an ordered map, in which the test also takes the place of the log.
 
 use super::{Server, Test, attach, fetch, finish};
+use crate::connection::Close;
 use crate::mailbox::Ask;
 use crate::requests::{ConcludeDraft, ProposeDraft};
 use crate::settings::{self, Feed, Received};
@@ -89,7 +90,7 @@ fn only_its_transaction_sees_a_draft() {
         ProposeDraft().execute(&mut t.ex).expect("a draft");
         assert_eq!(admits_bob(t), [false; 2]);
         ConcludeDraft(is_committed).execute(&mut t.ex);
-        assert_eq!(t.ex.is_over(ann), is_committed);
+        assert_eq!(t.ex.core.conns[ann].close == Close::Now, is_committed);
         assert_eq!(admits_bob(t), [is_committed; 2]);
         finish(t, &feed, true);
         assert_eq!(t.read(author).contains("bob"), is_committed);
@@ -184,5 +185,20 @@ fn a_node_with_its_own_users_admits_node_keys_only_with_the_same_password() {
             t.ex.access.shared_logins().of(b"node 1").is_some(),
             password == "own"
         );
+    }
+}
+
+#[test]
+fn a_command_that_switches_replication_follows_its_new_value() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (feed, client) = (attach(t), t.connect());
+    receive(t, 1, "");
+    for (value, waiting) in [("no", 0), ("yes", 1)] {
+        t.send(
+            client,
+            &format!("CONFIG SET replicate-settings {value} lfu-decay-time 7\n"),
+        );
+        assert_eq!(feed.take_changes().len(), waiting);
     }
 }
