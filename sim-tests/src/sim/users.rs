@@ -15,7 +15,10 @@ use std::time::Duration;
 const CLIENT: usize = 181;
 const USER: &str = "ordered";
 /// How often the last change is attempted after the faults have ended.
-const ATTEMPTS_MAX: usize = 100;
+const ATTEMPTS_MAX: usize = 40;
+/// The clients start their changes at almost the same time, so that they compete.
+const BEAT_US: u64 = 700_000;
+const JITTER_US: u64 = 10_000;
 
 struct Change {
     name: String,
@@ -43,7 +46,8 @@ pub struct Workload<'a, M> {
 
 impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
     async fn change(&self, client: usize, reads: bool, rng: &mut Rng) -> Option<Change> {
-        sleep(Duration::from_millis(rng.range(1, 600))).await;
+        let wait_us = BEAT_US - self.world.now_us() % BEAT_US + rng.range(0, JITTER_US);
+        sleep(Duration::from_micros(wait_us)).await;
         let (world, members) = (self.world, (self.members)());
         let machine = *members.get(rng.index(members.len()))?;
         let is_ordered = world
@@ -84,6 +88,16 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
         })
     }
 
+    /// Finalizes the formats, as a new cluster needs after a failed first start. Returns the number
+    /// of takeovers so far.
+    async fn finalize(&self) -> Option<u64> {
+        let machine = self.world.machine(*(self.members)().first()?);
+        let to = SocketAddr::new(machine.ip(), PORT);
+        self.clients.tell(to, &["HOLDFAST", "FINALIZE"]).await?;
+        let role = machine.look(|it| it.partial_report().settings_role);
+        Some(role.await??.epoch)
+    }
+
     async fn client(&self, client: usize, mut rng: Rng) -> Vec<Change> {
         let mut changes = Vec::new();
         while !self.world.chaos_over() {
@@ -99,11 +113,13 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
         let changes = Vec::from_iter([a, b, c].into_iter().flatten());
         let mut verdict = Err("users cannot be changed after the faults".into());
         for _ in 0..ATTEMPTS_MAX {
+            let takeovers = self.finalize().await.unwrap_or(0);
             let last = self.change(CLIENT, true, &mut rng).await;
             if let Some(last) = last.filter(|it| it.is_ordered && it.acknowledged_us.is_some()) {
                 self.world
                     .record
                     .count("ordered_changes", last.patterns().len() as u64);
+                self.world.record.count("settings_takeovers", takeovers);
                 verdict = verify(&changes, &last);
                 break;
             }
