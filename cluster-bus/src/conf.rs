@@ -139,12 +139,15 @@ fn claim(text: &str) -> Option<SlotClaim> {
     (first <= last && last < SLOTS && parts.next().is_none()).then_some(claim)
 }
 
-/// Writes the claims that result from an operator's slot assignment. A shard that was down at the
+/// Returns the claims that result from an operator's slot assignment. A shard that was down at the
 /// time needs them to learn that it has lost the slots. Other claims are omitted, because they
 /// cannot be newer than what that shard's own log says.
+pub(crate) fn saved_claims(claims: &SlotClaims) -> impl Iterator<Item = &SlotClaim> {
+    claims.iter().filter(|claim| claim.epoch.taken > SETTLED)
+}
+
 fn write_taken(claims: &SlotClaims, out: &mut String) {
-    let taken = claims.iter().filter(|claim| claim.epoch.taken > SETTLED);
-    for (i, claim) in taken.enumerate() {
+    for (i, claim) in saved_claims(claims).enumerate() {
         let before = if i == 0 { " slotsTaken " } else { "," };
         let SlotClaim {
             first,
@@ -559,7 +562,9 @@ pub(crate) fn write_tail(
         table.epoch(ix),
         if linked { "connected" } else { "disconnected" }
     );
-    write_slots(out, &node.slots);
+    if node.slot_count > 0 {
+        write_slots(out, &node.slots);
+    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::claim::SlotClaims;
 use crate::wire::{HoldfastInfo, Membership, flags};
 use holdfast_ids::{NodeId, SLOTS, ShardId, SlotSet};
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 /// Marks an unassigned slot in [`Bus::slot_owners`](crate::Bus::slot_owners).
 pub const NO_OWNER: u16 = u16::MAX;
@@ -274,15 +275,22 @@ impl Node {
 #[derive(Debug)]
 pub(crate) struct Table {
     nodes: Vec<Option<Node>>,
-    by_id: BTreeMap<NodeId, Ix>,
+    /// For each entry of `nodes`, the time before which ticks skip it. Any change resets it.
+    idle_until_ms: Vec<u64>,
+    /// Sorted.
+    by_id: Vec<(NodeId, Ix)>,
     owners: Box<[Option<Ix>]>,
+    /// The cached result of [`Table::runs`].
+    runs: OnceLock<Vec<(u16, u16, Ix)>>,
 }
 
 impl Table {
     pub fn new() -> Table {
         Table {
             nodes: Vec::new(),
-            by_id: BTreeMap::new(),
+            idle_until_ms: Vec::new(),
+            by_id: Vec::new(),
+            runs: OnceLock::new(),
             owners: vec![None; usize::from(SLOTS)].into_boxed_slice(),
         }
     }
@@ -292,7 +300,35 @@ impl Table {
     }
 
     pub fn lookup(&self, id: &NodeId) -> Option<Ix> {
-        self.by_id.get(id).copied()
+        Some(self.by_id[self.position(id).ok()?].1)
+    }
+
+    fn position(&self, id: &NodeId) -> Result<usize, usize> {
+        self.by_id.binary_search_by(|it| it.0.cmp(id))
+    }
+
+    /// Returns the node at `position` in the order of IDs, wrapping around.
+    pub fn nth(&self, position: usize) -> Ix {
+        self.by_id[position % self.len()].1
+    }
+
+    /// Omits a node from [`Table::due`] until the given time, or until it changes.
+    pub fn set_idle_until(&mut self, ix: Ix, mono_ms: u64) {
+        self.idle_until_ms[ix.0 as usize] = mono_ms;
+    }
+
+    pub fn wake_all(&mut self) {
+        self.idle_until_ms.fill(0);
+    }
+
+    /// Returns the nodes that are not idle, ordered by ID.
+    pub fn due(&self, now: Now) -> Vec<Ix> {
+        let is_due = |ix: &Ix| self.idle_until_ms[ix.0 as usize] <= now.mono_ms;
+        self.by_id.iter().map(|it| it.1).filter(is_due).collect()
+    }
+
+    pub fn contains(&self, ix: Ix) -> bool {
+        self.nodes[ix.0 as usize].is_some()
     }
 
     /// Returns the node at `ix`. Panics if the node was removed, which would be a bug in the bus.
@@ -303,6 +339,7 @@ impl Table {
     }
 
     pub fn node_mut(&mut self, ix: Ix) -> &mut Node {
+        self.set_idle_until(ix, 0);
         self.nodes[ix.0 as usize]
             .as_mut()
             .expect("the node of a live index")
@@ -310,12 +347,12 @@ impl Table {
 
     /// Iterates over all nodes, ordered by ID.
     pub fn iter(&self) -> impl Iterator<Item = (Ix, &Node)> {
-        self.by_id.values().map(|ix| (*ix, self.node(*ix)))
+        self.by_id.iter().map(|(_, ix)| (*ix, self.node(*ix)))
     }
 
     /// Returns all indices, ordered by node ID, for loops that modify nodes.
     pub fn places(&self) -> Vec<Ix> {
-        self.by_id.values().copied().collect()
+        self.by_id.iter().map(|it| it.1).collect()
     }
 
     /// Adds a node. Panics if its ID is already in the table.
@@ -326,24 +363,25 @@ impl Table {
             .position(Option::is_none)
             .unwrap_or(self.nodes.len());
         let ix = Ix(place as u32);
-        let before = self.by_id.insert(node.id, ix);
-        assert!(before.is_none(), "node names in the table are unique");
+        let position = self.position(&node.id).expect_err("node IDs are unique");
+        self.by_id.insert(position, (node.id, ix));
         if place == self.nodes.len() {
             self.nodes.push(Some(node));
+            self.idle_until_ms.push(0);
         } else {
-            self.nodes[place] = Some(node);
+            (self.nodes[place], self.idle_until_ms[place]) = (Some(node), 0);
         }
         ix
     }
 
     /// Changes a node's ID. Returns `false` and changes nothing if the ID is taken.
     pub fn rename(&mut self, ix: Ix, id: NodeId) -> bool {
-        if self.by_id.contains_key(&id) {
+        let Err(position) = self.position(&id) else {
             return false;
-        }
+        };
         let old = std::mem::replace(&mut self.node_mut(ix).id, id);
-        self.by_id.remove(&old);
-        self.by_id.insert(id, ix);
+        self.by_id.insert(position, (id, ix));
+        self.by_id.retain(|it| it.0 != old);
         true
     }
 
@@ -352,7 +390,8 @@ impl Table {
         let gone = self.nodes[ix.0 as usize]
             .take()
             .expect("the node of a live index");
-        self.by_id.remove(&gone.id);
+        self.by_id.retain(|it| it.1 != ix);
+        self.runs.take();
         for slot in gone.slots.iter() {
             self.owners[usize::from(slot)] = None;
         }
@@ -373,13 +412,27 @@ impl Table {
     /// Returns a table with one entry per slot: the index that `place` returns for the slot's
     /// owner. The entry is [`NO_OWNER`] if the slot is unassigned or `place` returns `None`.
     pub fn owners_by(&self, place: &dyn Fn(&NodeId) -> Option<u16>) -> Vec<u16> {
-        let place_of = |node: &Option<Node>| node.as_ref().and_then(|node| place(&node.id));
-        let places = self.nodes.iter().map(place_of);
-        let places: Vec<u16> = places.map(|place| place.unwrap_or(NO_OWNER)).collect();
-        let owners = self.owners.iter();
+        let place_of = |node: &Node| (node.slot_count > 0).then(|| place(&node.id))?;
+        let places = Vec::from_iter(self.nodes.iter().map(|it| place_of(it.as_ref()?)));
+        let mut owners = vec![NO_OWNER; usize::from(SLOTS)];
+        for &(first, last, ix) in self.runs() {
+            let place = places[ix.0 as usize].unwrap_or(NO_OWNER);
+            owners[usize::from(first)..=usize::from(last)].fill(place);
+        }
         owners
-            .map(|owner| owner.map_or(NO_OWNER, |ix| places[ix.0 as usize]))
-            .collect()
+    }
+
+    /// Returns the inclusive ranges of slots with the same owner, in ascending order.
+    pub fn runs(&self) -> &[(u16, u16, Ix)] {
+        self.runs.get_or_init(|| {
+            let mut end = 0;
+            let runs = self.owners.chunk_by(|a, b| a == b).filter_map(|run| {
+                let first = end;
+                end += run.len() as u16;
+                Some((first, end - 1, run[0]?))
+            });
+            runs.collect()
+        })
     }
 
     /// Assigns a slot to a node, removing it from its previous owner.
@@ -393,6 +446,7 @@ impl Table {
 
     /// Unassigns a slot and returns its previous owner.
     pub fn unassign(&mut self, slot: u16) -> Option<Ix> {
+        self.runs.take();
         let owner = self.owners[usize::from(slot)].take()?;
         let node = self.node_mut(owner);
         node.slots.remove(slot);

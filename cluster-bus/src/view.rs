@@ -5,7 +5,7 @@ use crate::bus::Bus;
 use crate::conf;
 use crate::node::{Ix, Node};
 use crate::wire::{Membership, MessageType, flags};
-use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole, SlotSet};
+use holdfast_ids::{NodeId, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -284,18 +284,10 @@ impl Bus {
 
     /// Returns the inclusive ranges of slots with the same owner, in ascending order.
     pub fn slot_ranges(&self) -> Vec<(u16, u16, NodeId)> {
-        let mut ranges: Vec<(u16, u16, Ix)> = Vec::new();
-        for slot in 0..SLOTS {
-            let Some(owner) = self.table().owner(slot) else {
-                continue;
-            };
-            match ranges.last_mut() {
-                Some((_, end, last)) if *last == owner && *end + 1 == slot => *end = slot,
-                _ => ranges.push((slot, slot, owner)),
-            }
-        }
-        ranges
-            .into_iter()
+        self.table()
+            .runs()
+            .iter()
+            .copied()
             .map(|(start, end, ix)| (start, end, self.table().node(ix).id))
             .collect()
     }
@@ -520,7 +512,7 @@ mod tests {
 
     #[test]
     fn slots_are_written_in_decimal() {
-        for slot in 0..SLOTS {
+        for slot in 0..holdfast_ids::SLOTS {
             let mut out = String::new();
             write_slot(&mut out, ' ', slot);
             assert_eq!(out, format!(" {slot}"));

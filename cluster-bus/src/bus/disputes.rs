@@ -4,6 +4,7 @@
 use super::{Bus, Ix, Stray, flags};
 use crate::api::{CommittedShard, LinkId, Now, OtherNode};
 use crate::claim::{ClaimsOfLeaders, SlotClaim, SlotClaims};
+use crate::conf::saved_claims;
 use crate::node::{Advertised, Node};
 use crate::wire::{Extensions, Header, MessageType, PingBody, decode_owned};
 use holdfast_ids::{ALONE, NodeId, SETTLED, ShardId, SlotSet};
@@ -288,6 +289,7 @@ impl Bus {
             true => node.claims.clone(),
             false => owned_by_sender(body),
         };
+        let before = self.disputes.claims.clone();
         let shard = ext.shard.filter(|_| leads);
         let heard = self.disputes.claims.merge_all(&own) | self.disputes.claims.merge(&ext.claims);
         // In addition to the shard's current claims, the message may repeat earlier ones.
@@ -313,7 +315,7 @@ impl Bus {
         // even after a restart. And a shard that lost slots while it was down must learn of that on
         // its return, even if all other nodes have restarted in between.
         self.current_epoch = self.current_epoch.max(self.disputes.claims.max_taken());
-        self.save(true);
+        self.save(saved_claims(&before).ne(saved_claims(&self.disputes.claims)));
         let Some(truth) = &self.log.truth else { return };
         let mut slots = truth.slots.clone();
         slots.extend(&self.log.outranked);
@@ -609,6 +611,8 @@ impl Bus {
         }
         self.disputes.led_since = Some(now.mono_ms);
         self.ping_all(now);
+        // The pings say all that a broadcast would.
+        self.todo.broadcast = false;
         true
     }
 
@@ -630,7 +634,9 @@ impl Bus {
             .map(|(ix, node)| (ix, node.conn.link))
             .collect();
         for (ix, link) in links {
-            self.table.node_mut(ix).asked = false;
+            let node = self.table.node_mut(ix);
+            // A refused connection is an answer too, so redial without delay.
+            (node.asked, node.conn.connect_tried) = (false, None);
             if let Some(id) = link {
                 // A reply that is already in flight must not count as the reply to this ping.
                 if let Some(link) = self.links.get_mut(&id) {

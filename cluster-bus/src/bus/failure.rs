@@ -48,6 +48,8 @@ pub(super) struct Health {
     pub(super) told_unfollowed: bool,
     /// The result of [`Bus::is_healthy`] on the last tick.
     was_healthy: bool,
+    /// Whether any node had [`Node::lacks_quorum`] on the last tick.
+    lacks_quorum: bool,
 }
 
 impl Health {
@@ -116,8 +118,9 @@ impl Bus {
         if !node.has(flags::PFAIL) || node.has(flags::FAIL) {
             return;
         }
-        let reports = self.fail_reports(ix, now) + usize::from(self.my().votes());
-        if reports < self.health.size / 2 + 1 {
+        // Expiring the reports takes a scan, so do it only once there are enough.
+        let needed = self.health.size / 2 + usize::from(!self.my().votes());
+        if node.liveness.fail_reports.len() < needed || self.fail_reports(ix, now) < needed {
             return;
         }
         info!(
@@ -308,9 +311,11 @@ impl Bus {
     }
 
     /// Under `durability quorum`: records a partition if the unreachable primaries are enough to
-    /// win an election.
-    pub(super) fn watch_majority(&mut self, now: Now) {
-        if self.are_majority(|_, node| node.has(flags::FAIL | flags::PFAIL)) {
+    /// win an election. They are all among `due`.
+    pub(super) fn watch_majority(&mut self, due: &[Ix], now: Now) {
+        let nodes = due.iter().map(|ix| self.table.node(*ix));
+        let lost = nodes.filter(|it| it.votes() && it.has(flags::FAIL | flags::PFAIL));
+        if lost.count() > self.health.size / 2 {
             self.health.cut_off_at = Some(now.mono_ms);
         }
     }
@@ -455,19 +460,20 @@ impl Bus {
     /// quorum. `cluster_state` has to be lenient because some clients refuse to connect to a node
     /// that reports `fail`, even though the remaining shards could serve them.
     pub fn is_healthy(&self) -> bool {
-        let is_whole = self.table.iter().all(|(_, node)| !node.lacks_quorum);
-        let is_enough = is_whole || !self.cfg.require_full_coverage;
+        let is_enough = !self.health.lacks_quorum || !self.cfg.require_full_coverage;
         self.is_ok() && is_enough && self.shard_is_led()
     }
 
     /// Marks the primaries with slots that have reported having no quorum for at least one node
     /// timeout. Shorter outages are ignored, since elections finish sooner.
-    pub(super) fn watch_quorums(&mut self, now: Now) {
+    pub(super) fn watch_quorums(&mut self, due: &[Ix], now: Now) {
         let limit_ms = self.cfg.node_timeout_ms;
-        for ix in self.table.places() {
+        self.health.lacks_quorum = false;
+        for &ix in due {
             let node = self.table.node_mut(ix);
             let since = node.unfollowed_since;
             node.lacks_quorum = node.votes() && since.is_some_and(|at| now.since(at) >= limit_ms);
+            self.health.lacks_quorum |= node.lacks_quorum;
         }
         // Broadcast that this leader has lost its quorum, because in a large cluster the next ping
         // to a node may be many timeouts away. Until it is notified, a `durability async` primary

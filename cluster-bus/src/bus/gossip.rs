@@ -122,9 +122,16 @@ impl Bus {
     /// Handles a report from `sender` that `failed` has failed. If another node of that shard has
     /// taken over its slots, sends `sender` an `UPDATE` that names the new owner. `sender` may be
     /// unable to reach the new owner, and would otherwise consider the slots unserved.
+    ///
+    /// After the loss of a zone, every node would tell every other about every failover. A large
+    /// cluster therefore answers only a sample of those reports, and those about the new owner itself.
     fn tell_successor(&mut self, sender: Ix, failed: Ix, now: Now) {
-        let failed = self.table.node(failed);
-        if failed.slot_count > 0 || !self.table.node(sender).is_holdfast {
+        let (failed, is_large) = (self.table.node(failed), self.pace_ticks() > 0);
+        let is_answered = match failed.slot_count {
+            0 => !is_large || self.rng.below(self.table.len()) == 0,
+            _ => is_large && failed.is_normal() && failed.liveness.ping_sent.is_none(),
+        };
+        if !is_answered || !self.table.node(sender).is_holdfast {
             return;
         }
         // A message can report hundreds of nodes, so avoid the search if possible.

@@ -22,6 +22,7 @@ mod manual;
 mod membership;
 mod orphans;
 mod own;
+mod pace;
 mod receive;
 mod rivals;
 mod send;
@@ -170,6 +171,7 @@ pub struct Bus {
     has_met_nobody: bool,
     lineage: rivals::Lineage,
     ticks: tick::Ticks,
+    delays: pace::Delays,
     /// Under `durability async`: this node's replication source.
     source: following::Source,
     election: election::Election,
@@ -278,6 +280,7 @@ impl Bus {
             has_met_nobody: false,
             lineage: rivals::Lineage::default(),
             ticks: tick::Ticks::default(),
+            delays: pace::Delays::default(),
             source: Default::default(),
             election: Default::default(),
             manual: Default::default(),
@@ -341,6 +344,7 @@ impl Bus {
             self.membership = named.unwrap_or(Membership::Cluster);
         }
         self.cfg = cfg;
+        self.table.wake_all();
         self.save(false);
         self.todo.state = true;
     }
@@ -376,10 +380,13 @@ impl Bus {
                 .push_front(Action::Persist { text, sync: true });
         }
         if std::mem::take(&mut self.todo.broadcast) {
+            self.delays.announcement = None;
             self.broadcast_pong(now);
         }
         if std::mem::take(&mut self.todo.view) {
             self.view_version += 1;
+            self.delays.view = self.pace_ticks();
+            self.todo.news = false;
             self.actions.push_back(Action::ViewChanged);
         }
         // Resume only after the role change is published, so that a replica never executes the
@@ -389,7 +396,7 @@ impl Bus {
         }
     }
 
-    /// Marks `nodes.conf` as dirty. It is written on the next tick or, with `sync`, before any
+    /// Marks `nodes.conf` as dirty. It is written on a later tick or, with `sync`, before any
     /// other action.
     fn save(&mut self, sync: bool) {
         if let Some(leader) = self.my_leader() {
@@ -401,7 +408,7 @@ impl Bus {
     }
 
     /// Records a non-urgent change, such as a name or a node without slots. These are frequent
-    /// while a large cluster forms, so they are published on the next tick or by
+    /// while a large cluster forms, so they are published on a later tick or by
     /// [`Bus::show_news`], and saved at most once per second.
     fn note(&mut self) {
         self.todo.news = true;
@@ -518,6 +525,9 @@ impl Bus {
     pub fn on_send_queue(&mut self, id: LinkId, bytes: u64) {
         if let Some(link) = self.links.get_mut(&id) {
             link.queued = bytes;
+            if let Some(ix) = link.node {
+                self.table.set_idle_until(ix, 0);
+            }
         }
     }
 
@@ -579,8 +589,10 @@ impl Bus {
         let is_news = (me.offset == 0) != (offset == 0);
         me.offset = offset;
         self.todo.view |= is_news;
-        // Broadcast now: regular pings could take half a node timeout to reach all nodes.
-        self.todo.broadcast |= is_news && self.cfg.quorum;
+        // Regular pings could take half a node timeout to reach all nodes.
+        if is_news && self.cfg.quorum {
+            self.announce();
+        }
     }
 
     /// Returns the greatest known epoch.

@@ -257,10 +257,27 @@ impl Bus {
         }
         info.followed = followed;
         self.health.unfollowed_since = (!followed).then_some(now.mono_ms);
-        if followed {
-            // If the loss of quorum was broadcast, broadcast the recovery too.
-            self.todo.broadcast |= std::mem::take(&mut self.health.told_unfollowed);
+        // If the loss of quorum was broadcast, broadcast the recovery too.
+        if followed && std::mem::take(&mut self.health.told_unfollowed) {
+            self.announce();
         }
+    }
+
+    /// Returns the config epoch for a new leader, which exceeds `known`.
+    ///
+    /// Shards that elect at the same time would all take the next epoch, and each collision costs a
+    /// synchronous save and a broadcast. In a large durable cluster, each shard therefore uses only
+    /// the epochs that equal its rank, modulo the number of shards.
+    fn epoch_after(&self, known: u64) -> u64 {
+        let next = known.saturating_add(1);
+        let nodes = || self.table.iter().map(|(_, node)| node);
+        if self.pace_ticks() == 0 || nodes().any(|it| self.has_no_log(&it.id)) {
+            return next;
+        }
+        let shards = || nodes().filter(|it| it.votes()).map(|it| it.shard);
+        let rank = shards().filter(|it| *it < self.my().shard).count() as u64;
+        let count = shards().filter(|it| *it != self.my().shard).count() as u64 + 1;
+        next.saturating_add((rank + count - next % count) % count)
     }
 
     /// Makes this node the primary of `slots`. Returns whether any of the shard's previous slots
@@ -297,7 +314,7 @@ impl Bus {
         // Epoch collisions in a new cluster are resolved automatically.
         if (!gained.is_empty() || !led) && !self.is_fresh() {
             let before = self.max_epoch();
-            self.current_epoch = before.saturating_add(1);
+            self.current_epoch = self.epoch_after(before);
             self.table.node_mut(me).config_epoch = self.current_epoch;
             if let Some((_, latest)) = &mut self.disputes.drawn
                 && *latest == before
@@ -374,7 +391,7 @@ impl Bus {
         info!("Following node {}", self.table.node(leader).id);
         // `nodes.conf` needs no fsync here, because the log restores this state after a restart.
         self.changed(false);
-        self.todo.broadcast = true;
+        self.announce();
     }
 
     /// Assigns slots to another shard's primary before [`Bus::set_self`] drops them, so that
@@ -548,11 +565,14 @@ impl Bus {
     /// nor vote in such an election, so it needs a majority of other servers.
     pub fn electable_replicas(&self) -> Vec<NodeId> {
         let is_foreign = |node: &Node| node.heard && !node.is_holdfast;
+        if !self.cfg.quorum || !self.my().votes() {
+            return Vec::new();
+        }
         let replicas = self.table.replicas(self.me).map(|(_, node)| node);
         let standing = replicas.filter(|it| is_foreign(it) && !it.has(flags::NOFAILOVER));
         let voters = || self.table.iter().filter(|(_, node)| node.votes());
         let foreign = voters().filter(|(_, node)| is_foreign(node)).count();
-        match self.cfg.quorum && self.my().votes() && foreign > voters().count() / 2 {
+        match foreign > voters().count() / 2 {
             true => standing.map(|node| node.id).collect(),
             false => Vec::new(),
         }

@@ -31,10 +31,20 @@ impl Bus {
                 return Ok(());
             }
         }
+        let had_view = self.todo.view;
         let taken = decode(packet).and_then(|mut message| {
             self.arrange_ports(&mut message);
             self.take(link, &message, now)
         });
+        let sender = self.links.get(&link).and_then(|it| it.node);
+        let is_remote = sender.is_some_and(|ix| self.table.node(ix).shard != self.my().shard);
+        if is_remote
+            && !had_view
+            && self.log.outranked.is_empty()
+            && self.shard_truth().is_none_or(|it| it.leaving.is_empty())
+        {
+            self.postpone_view();
+        }
         if let Err(reason) = taken {
             self.count_dropped(reason);
         }
@@ -328,7 +338,9 @@ impl Bus {
             // If the sender is our new Raft leader, announce again that we follow it. Our first
             // announcement carried the sender's old config epoch, so other nodes discarded it as
             // stale.
-            self.todo.broadcast |= self.cfg.quorum && was_older && self.my().replica_of == Some(ix);
+            if self.cfg.quorum && was_older && self.my().replica_of == Some(ix) {
+                self.announce();
+            }
             match self.table.node(ix).slot_count {
                 // The epoch only matters once the node claims slots, and is saved then.
                 0 => {}

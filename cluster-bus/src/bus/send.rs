@@ -182,19 +182,19 @@ impl Bus {
         if self.ticks.withholds_gossip {
             return Vec::new();
         }
-        let places = self.table.places();
-        let wanted = (places.len() * usize::from(self.cfg.gossip_percent) / 100)
+        let count = self.table.len();
+        let wanted = (count * usize::from(self.cfg.gossip_percent) / 100)
             .max(GOSSIP_MIN)
-            .min(places.len().saturating_sub(2));
+            .min(count.saturating_sub(2));
         let mut told = Vec::with_capacity(wanted + self.ticks.suspects);
         if wanted > 0 {
-            let start = self.rng.below(places.len());
-            for ix in places.iter().cycle().skip(start).take(places.len()) {
-                let node = self.table.node(*ix);
+            let start = self.rng.below(count);
+            for ix in (start..start + count).map(|at| self.table.nth(at)) {
+                let node = self.table.node(ix);
                 let dull = node.has(flags::PFAIL | flags::HANDSHAKE | flags::NOADDR)
                     || (node.conn.link.is_none() && node.slot_count == 0);
-                if *ix != self.me && Some(*ix) != to && !dull {
-                    told.push(*ix);
+                if ix != self.me && Some(ix) != to && !dull {
+                    told.push(ix);
                     if told.len() == wanted {
                         break;
                     }
@@ -202,7 +202,7 @@ impl Bus {
             }
         }
         if self.ticks.suspects > 0 {
-            told.extend(places.into_iter().filter(|ix| {
+            told.extend(self.table.places().into_iter().filter(|ix| {
                 let node = self.table.node(*ix);
                 node.has(flags::PFAIL) && !node.has(flags::HANDSHAKE)
             }));

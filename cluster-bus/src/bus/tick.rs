@@ -8,9 +8,6 @@ use tracing::{info, warn};
 
 /// Ticks between pings to a random node (about one second).
 const RANDOM_PING_TICKS: u64 = 8;
-/// Minimum number of ticks between saves of non-urgent changes, which gossip repeats anyway (about
-/// one second).
-const NEWS_TICKS: u64 = 8;
 /// Number of random nodes to sample; the one with the oldest pong is pinged.
 const RANDOM_PING_SAMPLE: usize = 5;
 /// Connection attempts to an unreachable node per half node timeout.
@@ -19,6 +16,9 @@ const CONNECTS_PER_HALF_TIMEOUT: u64 = 10;
 /// this, up to the maximum.
 const SILENCE_PARTS: u64 = 16;
 const REDIAL_MAX_MS: u64 = 1000;
+/// If many nodes are down, the delay grows by this much for each, up to a quarter of the node
+/// timeout. The elections that follow the loss of a zone need the CPU more.
+const REDIAL_MS_PER_NODE: u64 = TICK_MS / 2;
 /// The time between two calls of [`Bus::on_tick`], in milliseconds.
 pub const TICK_MS: u64 = 128;
 /// A tick that is later than this indicates that the process was stalled.
@@ -38,25 +38,26 @@ pub(super) struct Ticks {
     /// The time of the last tick.
     pub(super) ticked_at: Option<u64>,
     iteration: u64,
-    /// The earliest tick at which `nodes.conf` may be written if only non-urgent changes are
-    /// pending.
-    news_due: u64,
+    /// The number of nodes that had no inbound link.
+    unlinked: u64,
     pub(super) suspects: usize,
     /// See [`Bus::withhold_gossip`].
     pub(super) withholds_gossip: bool,
 }
 
-/// Returns whether it is too early to dial a silent node again. A node that returns connects to
-/// this one, which ends the delay.
-fn backs_off(node: &Node, now: Now) -> bool {
-    let (Some(tried), Some(since)) = (node.conn.connect_tried, node.liveness.ping_sent) else {
-        return false;
-    };
-    node.conn.inbound.is_none()
-        && now.since(tried) < REDIAL_MAX_MS.min(now.since(since) / SILENCE_PARTS)
-}
-
 impl Bus {
+    /// Returns whether it is too early to dial a silent node again. A node that returns connects to
+    /// this one, which ends the delay.
+    fn backs_off(&self, node: &Node, now: Now) -> bool {
+        let timeout_ms = self.cfg.node_timeout_ms;
+        let silent_ms = node.liveness.ping_sent.map_or(0, |at| now.since(at));
+        let delay_ms = (timeout_ms / 2 / CONNECTS_PER_HALF_TIMEOUT)
+            .max(REDIAL_MAX_MS.min(silent_ms / SILENCE_PARTS))
+            .max((self.ticks.unlinked * REDIAL_MS_PER_NODE).min(timeout_ms / 4));
+        let is_recent = |at| now.since(at) < delay_ms;
+        node.conn.inbound.is_none() && node.conn.connect_tried.is_some_and(is_recent)
+    }
+
     pub(super) fn handshake_timeout_ms(&self) -> u64 {
         self.cfg.node_timeout_ms.max(HANDSHAKE_TIMEOUT_MIN_MS)
     }
@@ -70,24 +71,27 @@ impl Bus {
         self.follow_wanted_leader();
 
         self.ticks.suspects = 0;
-        let half_timeout = (self.cfg.node_timeout_ms / 2).max(1);
-        let mut connects_left =
-            self.table.len() as u64 * TICK_MS / half_timeout * CONNECTS_PER_HALF_TIMEOUT;
-        for ix in self.table.places() {
-            self.move_if_silent(ix, now);
-            self.tend_link(ix, &mut connects_left, now);
-        }
+        let mut due = self.table.due(now);
+        due.retain(|ix| {
+            self.move_if_silent(*ix, now);
+            self.tend_link(*ix, now);
+            self.table.contains(*ix)
+        });
+        let nodes = due.iter().map(|ix| self.table.node(*ix));
+        self.ticks.unlinked = nodes
+            .filter(|it| it.conn.inbound.is_none() && !it.has(flags::MYSELF))
+            .count() as u64;
         if self.ticks.iteration.is_multiple_of(RANDOM_PING_TICKS)
             && !self.debug_faults.no_random_ping
         {
             self.ping_a_random_node(now);
         }
-        for ix in self.table.places() {
+        for &ix in &due {
             self.watch(ix, now);
         }
         if self.cfg.quorum {
             self.find_open_slots();
-            self.watch_majority(now);
+            self.watch_majority(&due, now);
         } else {
             self.outbid_forgotten(now);
             self.tend_replicas(now);
@@ -96,21 +100,34 @@ impl Bus {
             // this process was stalled.
             self.todo.state |= !self.reaches_majority();
         }
-        self.watch_quorums(now);
+        self.watch_quorums(&due, now);
         if self.health.down.is_some() || !self.health.safe_to_vote {
             self.todo.state = true;
         }
-        self.show_news();
-        if self.todo.unsaved && self.ticks.iteration >= self.ticks.news_due {
-            self.todo.save = true;
-            self.ticks.news_due = self.ticks.iteration + NEWS_TICKS;
+        self.end_delays(now);
+        for ix in due {
+            self.table
+                .set_idle_until(ix, self.idle_until_ms(ix).unwrap_or(0));
         }
-        if std::mem::take(&mut self.todo.save) {
-            self.todo.unsaved = false;
-            let sync = std::mem::take(&mut self.todo.sync);
-            let text = self.conf_text(now);
-            self.actions.push_front(Action::Persist { text, sync });
-        }
+    }
+
+    fn ping_interval_ms(&self) -> u64 {
+        self.cfg
+            .ping_interval_ms
+            .unwrap_or(self.cfg.node_timeout_ms / 2)
+    }
+
+    /// Returns the time of a node's next ping, if ticks have nothing else to do for it.
+    fn idle_until_ms(&self, ix: Ix) -> Option<u64> {
+        let node = self.table.node(ix);
+        let is_idle = node.is_normal()
+            && node.conn.link.is_some()
+            && node.conn.inbound.is_some()
+            && node.conn.move_in_ticks.is_none()
+            && node.liveness.ping_sent.is_none()
+            && node.unfollowed_since.is_none();
+        let pong_ms = node.liveness.pong_received.filter(|_| is_idle)?;
+        Some(pong_ms.saturating_add(self.ping_interval_ms()))
     }
 
     /// Excludes time during which this node was stalled from other nodes' timeouts, since their
@@ -127,7 +144,7 @@ impl Bus {
     }
 
     /// Maintains the outbound link to a node, and abandons handshakes that time out.
-    fn tend_link(&mut self, ix: Ix, connects_left: &mut u64, now: Now) {
+    fn tend_link(&mut self, ix: Ix, now: Now) {
         let limit = self.cfg.link_sendbuf_limit;
         let node = self.table.node(ix);
         let is_over = |link: &Link| LINK_BYTES + link.queued > limit;
@@ -183,16 +200,9 @@ impl Bus {
             }
             return;
         }
-        if self.debug_faults.no_reconnection || backs_off(node, now) {
+        if self.debug_faults.no_reconnection || self.backs_off(node, now) {
             return;
         }
-        let recently = node.conn.connect_tried.is_some_and(|at| {
-            now.since(at) < self.cfg.node_timeout_ms / 2 / CONNECTS_PER_HALF_TIMEOUT
-        });
-        if node.conn.inbound.is_none() && recently && *connects_left == 0 {
-            return;
-        }
-        *connects_left = connects_left.saturating_sub(1);
         // Fall back to the hostname, which stays stable in environments that reassign addresses.
         let by_name =
             !node.addr.hostname.is_empty() && (node.conn.try_name || node.has(flags::NOADDR));
@@ -224,10 +234,10 @@ impl Bus {
     }
 
     fn ping_a_random_node(&mut self, now: Now) {
-        let places = self.table.places();
         let mut oldest: Option<(Option<u64>, crate::api::LinkId)> = None;
         for _ in 0..RANDOM_PING_SAMPLE {
-            let node = self.table.node(places[self.rng.below(places.len())]);
+            let ix = self.table.nth(self.rng.below(self.table.len()));
+            let node = self.table.node(ix);
             let Some(link) = node
                 .conn
                 .link
@@ -255,7 +265,7 @@ impl Bus {
         if node.has(flags::MYSELF | flags::HANDSHAKE) {
             return;
         }
-        let interval_ms = self.cfg.ping_interval_ms.unwrap_or(timeout_ms / 2);
+        let interval_ms = self.ping_interval_ms();
         let is_due = |at| now.since(at) > interval_ms;
         if node.liveness.ping_sent.is_none() && !node.liveness.pong_received.is_none_or(is_due) {
             return;

@@ -9,6 +9,7 @@ mod log;
 mod messages;
 mod nodes;
 mod others;
+mod pace;
 mod scale;
 mod servers;
 mod slots;

@@ -1,0 +1,83 @@
+//! Counts the work of a node while many others change at once.
+
+use super::{owning, quorum};
+use crate::world::{World, name};
+use holdfast_cluster_bus::CommittedShard;
+use holdfast_cluster_bus::wire::MessageType;
+use holdfast_ids::{SETTLED, ShardRole};
+use std::collections::BTreeSet;
+
+/// Shard `s` has the nodes `s` and `s + SHARDS`.
+const SHARDS: usize = 8;
+
+fn publish(world: &mut World, n: usize, primary: usize) {
+    let first = (n % SHARDS * 2048) as u16;
+    let mut log = owning(n % SHARDS, first, first + 2047, SETTLED);
+    if n != primary {
+        log = CommittedShard {
+            role: ShardRole::Replica,
+            primary: Some(name(primary)),
+            ..log
+        };
+    }
+    world.buses[n].set_followed(n == primary, world.now);
+    world.buses[n].set_self(log, world.now);
+}
+
+fn cluster() -> World {
+    let mut world = World::new(2 * SHARDS, quorum);
+    (0..2 * SHARDS).for_each(|n| publish(&mut world, n, n % SHARDS));
+    world.meet_all();
+    world.run(4000);
+    world
+}
+
+/// Returns the actions of node 0 during `run`.
+fn actions(world: &mut World, run: impl Fn(&mut World)) -> Vec<String> {
+    world.log = Some(Vec::new());
+    run(world);
+    let mut log = world.log.take().unwrap();
+    log.retain(|it| it.starts_with("0 "));
+    log
+}
+
+#[test]
+fn simultaneous_failovers_share_views_and_do_not_collide() {
+    let mut world = cluster();
+    let (version, successors) = (world.buses[0].view_version(), SHARDS + 1..2 * SHARDS);
+    for n in successors.clone() {
+        world.kill(n - SHARDS);
+        publish(&mut world, n, n);
+    }
+    let epochs = successors.clone().map(|n| world.buses[n].myself().epoch);
+    assert_eq!(BTreeSet::from_iter(epochs).len(), successors.len());
+    world.settle();
+    assert_eq!(world.buses[0].view_version(), version + 1);
+    world.run(100);
+    assert_eq!(world.buses[0].view_version(), version + 2);
+    world.agreed(16383, 2 * SHARDS - 1);
+}
+
+#[test]
+fn claims_that_are_not_saved_cause_no_sync() {
+    let mut world = cluster();
+    world.kill(0);
+    world.restart(0);
+    let actions = actions(&mut world, |it| it.run(200));
+    assert!(world.buses[0].slot_claims().get(16383).is_some());
+    let saves = Vec::from_iter(actions.iter().filter(|it| it.starts_with("0 Persist")));
+    assert_eq!(saves.len(), 1);
+}
+
+#[test]
+fn only_a_node_that_cannot_reach_a_successor_is_told_by_all() {
+    let mut world = cluster();
+    world.cut.insert((0, SHARDS + 1));
+    world.kill(1);
+    publish(&mut world, SHARDS + 1, SHARDS + 1);
+    world.buses[2].reset_stats();
+    world.run(2 * quorum(0).node_timeout_ms);
+    world.agreed(2048, SHARDS + 1);
+    let updates = world.buses[2].stats().received[MessageType::Update as usize];
+    assert!(updates < SHARDS as u64 / 2, "{updates}");
+}
