@@ -124,11 +124,11 @@ pub async fn connect(
 }
 
 /// See [`crate::Group::verify_link`].
-pub async fn verify(context: &Context, callee: Callee, limit: Duration) -> Result<(), String> {
+pub async fn verify(context: &Context, callee: Callee) -> Result<(), String> {
     let secrets = context.secrets.get().ok_or("this node has yet to join")?;
     let to = callee.id.unwrap_or_default();
     let talk = |stream| handshake::verify(stream, context.shard, to, &secrets.present);
-    let limit = context.time_limit(limit);
+    let limit = context.time_limit(CONNECT_TIMEOUT_PER_ADDRESS);
     let places = context.links.places(&callee.name);
     let verified = try_each_address(&*context.links, places, limit, talk).await;
     verified.map_err(|failure| failure.to_string())

@@ -113,8 +113,15 @@ async fn stand(core: &Arc<Core>, since: Moment) {
             ServerState::Follower | ServerState::Candidate => {}
             _ => return,
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(retry_delay(until)).await;
     }
+}
+
+/// Backs off, because voters that keep refusing are probably overloaded.
+fn retry_delay(first_attempt: Promised) -> Duration {
+    RETRY_INTERVAL
+        .max(promised_now().saturating_duration_since(first_attempt) / 4)
+        .min(STAGGER)
 }
 
 fn time_until(at: Promised) -> Duration {
@@ -140,7 +147,7 @@ async fn stand_early(core: &Arc<Core>, since: Moment, from: Promised) {
             let _ = core.raft.trigger().elect(false).await;
             return;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(retry_delay(from)).await;
     }
 }
 

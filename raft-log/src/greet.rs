@@ -402,14 +402,15 @@ impl Core {
     /// This needs its own check, because a sole voter elects itself without contacting any other
     /// member. If its term were higher, it would depose the real leader.
     pub fn is_disproved_by(&self, leader: LeaderId) -> bool {
+        if self.log.leader().map(|elected| elected.node_id) != Some(self.config.me) {
+            return false;
+        }
         let metrics = self.metrics();
         let since = metrics.membership_config.log_id().map(|id| id.leader_id);
-        let elected = self.log.leader().map(|elected| elected.node_id);
         // Exclude two cases in which this node is not a stale copy. First, its log may be damaged,
         // and now end at a point where it was the only voter. Second, the message may be a late one
         // from a leader that predates the current membership.
-        let is_alone = || is_alone(self, &metrics) && !self.repair.is_pending();
-        elected == Some(self.config.me) && is_alone() && Some(leader) > since
+        is_alone(self, &metrics) && !self.repair.is_pending() && Some(leader) > since
     }
 
     /// Returns the members that have accepted this node's current process since it last started.

@@ -191,6 +191,29 @@ impl Context {
         connected.map(Line::new)
     }
 
+    /// Sends a pre-vote, subject to the [`redial`] delay.
+    pub(crate) async fn pre_vote(
+        &self,
+        member: MemberId,
+        client: &mut RaftServiceClient<Channel>,
+        request: wire::VoteRequest,
+    ) -> Result<tonic::Response<wire::VoteReply>, tonic::Status> {
+        if !request.leadership_transfer && !lock(&self.redial).admit(member, self.clock.now()) {
+            return Err(tonic::Status::unavailable("was unreachable a moment ago"));
+        }
+        let reply = client.pre_vote(request).await;
+        // Only a failure of the transport has a source. A refusal comes from a live member.
+        if reply
+            .as_ref()
+            .err()
+            .and_then(std::error::Error::source)
+            .is_none()
+        {
+            lock(&self.redial).on_contact(&member);
+        }
+        reply
+    }
+
     /// Opens a connection to a node.
     ///
     /// # Errors

@@ -10,8 +10,8 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
 use crate::group::Core;
 use crate::log::{Extent, IDENTITY_FILE, Identity, Verifier, Watermark};
+use crate::rt::lock;
 use crate::{incarnations, promises, rebuild, secret, skipped};
 
 /// The files for which [`checksummed`] keeps a backup copy.
@@ -38,6 +39,8 @@ const SMALL_FILES: [&str; 7] = [
 const STEP_BYTES: u64 = 256 << 10;
 /// The pause after a pass is at least this multiple of the pass's duration.
 const IDLE_FACTOR: u32 = 9;
+/// The groups of a witness together begin at most this many passes per `scrub_pause`.
+const PASSES_PER_PAUSE: u32 = 4;
 /// Interval at which a long pause checks whether the group has stopped.
 const STOP_POLL: Duration = Duration::from_secs(1);
 
@@ -52,15 +55,24 @@ pub struct ScrubStats {
     pub damaged_files: u64,
 }
 
-/// The live values of [`ScrubStats`].
+/// The live values of [`ScrubStats`], and the schedule that the groups share.
 #[derive(Default)]
 pub struct Counters {
     bytes: AtomicU64,
     passes: AtomicU64,
     damaged_files: AtomicU64,
+    next_pass: Mutex<Option<Instant>>,
 }
 
 impl Counters {
+    /// Reserves the start of a pass, `gap` before the next one. Returns the time until then.
+    fn reserve_pass(&self, now: Instant, gap: Duration) -> Duration {
+        let mut next = lock(&self.next_pass);
+        let start = next.map_or(now, |at| at.max(now));
+        *next = Some(start + gap);
+        start - now
+    }
+
     pub fn count_damage(&self) {
         self.damaged_files.fetch_add(1, Ordering::Relaxed);
     }
@@ -106,7 +118,8 @@ pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counte
 /// Scrubs the files of a group until it stops.
 pub async fn run(core: Arc<Core>) {
     let mut pause = core.config.scrub_pause;
-    while core.rest(pause).await {
+    let (schedule, gap) = (core.server.scrub_counters(), pause / PASSES_PER_PAUSE);
+    while core.rest(pause).await && core.rest(schedule.reserve_pass(Instant::now(), gap)).await {
         let began = Instant::now();
         if core.scrubs() {
             match core.scrub().await {
@@ -308,5 +321,22 @@ impl Core {
             let file = stored.file?;
             Some(format!("{}: the snapshot is damaged", file.path.display()))
         })
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_take_turns() {
+        let (schedule, start, second) =
+            (Counters::default(), Instant::now(), Duration::from_secs(1));
+        let wait = |at| {
+            schedule
+                .reserve_pass(start + second * at, second * 2)
+                .as_secs()
+        };
+        assert_eq!([0, 0, 1, 9].map(wait), [0, 2, 3, 0]);
     }
 }

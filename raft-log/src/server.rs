@@ -505,12 +505,8 @@ impl RaftServer {
     /// # Errors
     /// Returns the cause, as a message for the operator.
     #[cfg(not(madsim))]
-    pub async fn verify_login(
-        &self,
-        shard: ShardId,
-        node: NodeId,
-        limit: Duration,
-    ) -> Result<(), String> {
+    pub async fn verify_login(&self, shard: ShardId, node: NodeId) -> Result<(), String> {
+        let limit = crate::net::CONNECT_TIMEOUT_PER_ADDRESS;
         let answer = crate::connector::enroll(&*self.shared.links, shard, &node, limit).await?;
         answer.map(drop).map_err(|refusal| refusal.to_string())
     }

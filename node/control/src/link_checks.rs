@@ -17,12 +17,10 @@ use tracing::{info, warn};
 /// The interval between the checks of one peer, in a small system.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The interval grows with the cluster, so that a witness of all shards makes and answers at most
-/// ten checks per second.
-const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
-/// A failed check is repeated this many times as often.
-const RETRY_FACTOR: u32 = 8;
-/// Timeout for each address of a peer. It is longer than that of a real link, to tolerate load.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// about three checks per second. A cause that affects all nodes is still found at once.
+const INTERVAL_PER_NODE: Duration = Duration::from_millis(300);
+/// The delay before a failed check is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The interval between updates of the list of peers.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -142,7 +140,7 @@ impl Peer {
         let pause = if result.is_ok() {
             interval
         } else {
-            interval / RETRY_FACTOR
+            RETRY_DELAY
         };
         let had_failed = self.history.failure.is_some();
         self.history.record(self.starts_at, result);
@@ -203,10 +201,10 @@ fn plain_peers(server: &RaftServer, bus: &Bus, config: &Config) -> BTreeMap<Node
 async fn check(server: RaftServer, node: NodeId, proofs: Proofs) -> Result<(), Cause> {
     let cause = |is_login| move |error| Cause { error, is_login };
     if let Some(group) = server.group(&proofs.shard) {
-        (group.verify_link(node, TIMEOUT).await).map_err(cause(false))?;
+        (group.verify_link(node).await).map_err(cause(false))?;
     }
     if proofs.needs_login {
-        (server.verify_login(proofs.shard, node, TIMEOUT).await).map_err(cause(true))?;
+        (server.verify_login(proofs.shard, node).await).map_err(cause(true))?;
     }
     Ok(())
 }

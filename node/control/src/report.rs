@@ -34,6 +34,9 @@ const DISK_TIMEOUT: Duration = Duration::from_millis(200);
 const JOBS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between the copies that stand in for a blocked control loop.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval grows with the cost of a copy, up to the maximum.
+const COPY_INTERVAL_PER_PEER: Duration = Duration::from_millis(100);
+const COPY_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// A loop that is blocked for longer must not look healthy, so its reports wait.
 const COPY_AGE_MAX: Duration = Duration::from_secs(10);
 
@@ -171,7 +174,9 @@ pub(crate) struct Reporter {
 impl Reporter {
     /// Returns whether it is time for a new copy.
     pub fn is_due(&self) -> bool {
-        self.copied_at.elapsed() >= COPY_INTERVAL
+        let peers = self.topology.as_ref().map_or(0, |it| it.peers.len());
+        let interval = COPY_INTERVAL_PER_PEER * peers as u32;
+        self.copied_at.elapsed() >= interval.clamp(COPY_INTERVAL, COPY_INTERVAL_MAX)
     }
 
     /// Returns whether the copy may stand in for a blocked control loop.

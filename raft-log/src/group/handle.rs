@@ -245,15 +245,14 @@ impl Group {
         self.connect_for(node, ConnectionKind::Settings).await
     }
 
-    /// Opens, authenticates and closes a connection to a member. Allows at least `limit` for each
-    /// of its addresses.
+    /// Opens, authenticates and closes a connection to a member. It has the timeout of a real link.
     ///
     /// # Errors
     /// Returns the cause, as a message for the operator.
     #[cfg(not(madsim))]
-    pub async fn verify_link(&self, name: NodeId, limit: Duration) -> Result<(), String> {
+    pub async fn verify_link(&self, name: NodeId) -> Result<(), String> {
         let id = self.core.id_of(name).ok();
-        crate::connector::verify(&self.core.context, Callee { name, id }, limit).await
+        crate::connector::verify(&self.core.context, Callee { name, id }).await
     }
 
     async fn connect_for(&self, name: NodeId, kind: ConnectionKind) -> std::io::Result<Transport> {

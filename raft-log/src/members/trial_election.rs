@@ -179,7 +179,7 @@ async fn ask(
     };
     let began = Instant::now();
     let limit = core.context.time_limit(RESPONSE_TIMEOUT);
-    let answered = timeout(limit, client.pre_vote(request)).await;
+    let answered = timeout(limit, core.context.pre_vote(id, &mut client, request)).await;
     if matches!(answered, Ok(Ok(_))) {
         core.context.kept.keep(id, client);
     }

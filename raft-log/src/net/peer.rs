@@ -361,7 +361,9 @@ impl RaftNetworkV2<Types> for Peer {
             return Err(unreachable("this node has just voted").into());
         }
         let mut client = self.client_for_vote()?;
-        let call = client.pre_vote(self.vote_to_wire(&rpc));
+        let call = self
+            .context
+            .pre_vote(self.target, &mut client, self.vote_to_wire(&rpc));
         let reply = within(self.limit(&option), call).await?;
         self.context.kept.keep(self.target, client);
         Self::vote_reply(reply)

@@ -1,4 +1,4 @@
-//! Spaces out a leader's attempts to connect to a member that is down.
+//! Spaces out a leader's or candidate's attempts to connect to a member that is down.
 //!
 //! Any message from the member ends the delay. A restarted member greets the others before it
 //! acknowledges anything, so its return is not slowed down.

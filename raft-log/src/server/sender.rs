@@ -126,8 +126,8 @@ pub(super) fn check_vote(core: &Core, from: MemberId, vote: &Vote) -> Result<(),
     if vote.leader_id.node_id != from {
         return Err(bad(Malformed("a vote for another member")));
     }
-    let known = core.metrics().current_term;
-    if vote.leader_id.term > known.saturating_add(TERMS_AHEAD_MAX) {
+    let excess = vote.leader_id.term.saturating_sub(TERMS_AHEAD_MAX);
+    if excess > 0 && excess > core.metrics().current_term {
         return Err(bad(Malformed("an implausibly high term")));
     }
     Ok(())

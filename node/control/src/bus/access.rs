@@ -115,7 +115,7 @@ impl BusNode {
 
     /// A new node accepts strangers. It names no node while it does not know whether an
     /// authenticated peer is closed, in which case it forgets them.
-    fn review_gossip(&mut self) {
+    pub(super) fn review_gossip(&mut self) {
         let is_new = self.guard.as_ref().is_some_and(|guard| guard.is_new());
         let is_unknown = |it: &LinkTask| matches!(it.access, Access::Authenticated(_, None));
         let withholds = is_new && self.links.values().any(is_unknown);
@@ -199,9 +199,11 @@ impl BusNode {
     }
 
     /// Tries to exchange tickets with one node whose link is not authenticated, because a password
-    /// may have been set since. The link stays up meanwhile.
-    pub(super) fn probe(&mut self) {
-        let Some(guard) = &self.guard else { return };
+    /// may have been set since. The link stays up meanwhile. Returns whether it tried.
+    pub(super) fn probe(&mut self) -> bool {
+        let Some(guard) = &self.guard else {
+            return false;
+        };
         let due = self.links.iter_mut().filter_map(|(id, task)| {
             let Access::Anonymous(since) = task.access else {
                 return None;
@@ -216,7 +218,9 @@ impl BusNode {
                 && let Some(node) = self.bus.node(&node)
             {
                 link::probe(guard.clone(), self.tls.clone(), node.ip, node.bus_port);
+                return true;
             }
         }
+        false
     }
 }

@@ -63,6 +63,9 @@ const EVENTS_MAX: usize = 1024;
 /// Maximum number of events handled in one batch. The resulting changes are persisted and published
 /// to the executor once per batch. A full batch takes a few milliseconds.
 const EVENTS_AT_ONCE: usize = 64;
+/// Periodic checks of all links or nodes skip one tick for this many nodes, up to the maximum.
+const SWEEP_NODES_PER_TICK: usize = 8;
+const SWEEP_SKIPS_MAX: usize = 15;
 /// Maximum number of inbound connections: two per node of the largest cluster, plus headroom.
 const ACCEPTED_MAX: usize = 4096;
 /// How long a peer that speaks the bus protocol may remain unknown. A normal handshake completes
@@ -179,6 +182,7 @@ pub struct BusNode {
     events_in: mpsc::Sender<BusEvent>,
     /// Whether a tick was dequeued after the last batch of events and is still to be delivered.
     ticked: bool,
+    ticks_until_sweep: usize,
     links: BTreeMap<LinkId, LinkTask>,
     /// Links whose send queue may be non-empty.
     sending: BTreeSet<LinkId>,
@@ -272,6 +276,7 @@ impl BusNode {
             events,
             events_in,
             ticked: false,
+            ticks_until_sweep: 0,
             links: BTreeMap::new(),
             sending: BTreeSet::new(),
             link_bytes: Account::default(),
@@ -395,16 +400,13 @@ impl BusNode {
                 for id in full {
                     self.disconnect(id, now);
                 }
-                while let Some((id, since)) = self.unknown_peers().0
-                    && since.elapsed() > UNKNOWN_LIMIT
-                {
-                    self.disconnect(id, now);
-                }
                 if self.unwritten.is_some_and(|at| at.elapsed() > CONF_RETRY) {
                     self.bus.save_again();
                 }
-                self.review_access();
-                self.probe();
+                match self.is_sweep_due() {
+                    true => self.sweep(now),
+                    false => self.ticks_until_sweep -= 1,
+                }
                 self.bus.on_tick(now);
             }
             BusEvent::Accepted(accepted) if !self.admits(&accepted) => {}
@@ -454,10 +456,15 @@ impl BusNode {
                 if let Some(link) = self.links.get_mut(&id)
                     && let Access::Authenticated(_, stance) = &mut link.access
                 {
-                    *stance = Some(Stance::of_byte(byte));
+                    let told = *stance.insert(Stance::of_byte(byte));
                     // A joining node must close before it answers the peer's next message.
-                    if !self.is_closed() {
-                        self.review_access();
+                    match told {
+                        Stance::Undecided => self.review_gossip(),
+                        Stance::Closed | Stance::HasGuests | Stance::NoPassword => {
+                            if !self.is_closed() {
+                                self.review_access();
+                            }
+                        }
                     }
                 }
             }
@@ -474,6 +481,26 @@ impl BusNode {
             BusEvent::Distrusted(id, what) => {
                 self.log_distrust(&what);
                 self.disconnect(id, now);
+            }
+        }
+    }
+
+    /// Returns whether the next tick includes the checks whose cost grows with the cluster.
+    pub(crate) fn is_sweep_due(&self) -> bool {
+        self.ticks_until_sweep == 0
+    }
+
+    fn sweep(&mut self, now: Now) {
+        self.ticks_until_sweep = SWEEP_SKIPS_MAX.min(self.bus.node_count() / SWEEP_NODES_PER_TICK);
+        while let Some((id, since)) = self.unknown_peers().0
+            && since.elapsed() > UNKNOWN_LIMIT
+        {
+            self.disconnect(id, now);
+        }
+        self.review_access();
+        for _ in 0..=self.ticks_until_sweep {
+            if !self.probe() {
+                break;
             }
         }
     }

@@ -65,11 +65,12 @@ pub(crate) trait SharedSettings: Send + Sync {
 
 #[derive(Default)]
 struct Known {
-    places: BTreeMap<NodeId, Vec<Place>>,
-    /// The other data nodes of each shard that are not marked as failed.
-    shards: BTreeMap<ShardId, Vec<NodeId>>,
-    /// The shard of each data node, excluding nodes known to be non-durable.
-    logged: BTreeMap<NodeId, ShardId>,
+    /// The bus's view, ordered by ID. It changes more often than it is searched, so it has no indexes.
+    nodes: Vec<NodeView>,
+    /// The nodes that are known to be non-durable.
+    plain: BTreeSet<NodeId>,
+    /// Used only by an injected bug.
+    first_places: BTreeMap<NodeId, Vec<Place>>,
     credentials: Credentials,
     /// `requirepass`.
     default_password: String,
@@ -85,16 +86,16 @@ struct Known {
     displaced: BTreeSet<NodeId>,
     /// `durability-preferred-zone`.
     preferred_zone: String,
-    /// The `availability-zone` of each node that has one.
-    zones: BTreeMap<NodeId, String>,
     replicator: Option<Weak<dyn SharedSettings>>,
     settings: Arc<View>,
     guard: Option<Arc<Guard>>,
-    /// The node at each client address.
-    client_addresses: BTreeMap<(String, u16), NodeId>,
 }
 
 impl Known {
+    fn node(&self, id: &NodeId) -> Option<&NodeView> {
+        Some(&self.nodes[self.nodes.binary_search_by_key(id, |it| it.id).ok()?])
+    }
+
     fn replicator(&self) -> Option<Arc<dyn SharedSettings>> {
         self.replicator.as_ref()?.upgrade()
     }
@@ -277,8 +278,15 @@ impl NodeLinks {
 
     /// Returns the node that announces a client address.
     pub(crate) fn node_at(&self, host: &str, port: u16) -> Option<NodeId> {
-        let address = (host.to_owned(), port);
-        self.lock().client_addresses.get(&address).copied()
+        let known = self.lock();
+        let nodes = known.nodes.iter().filter(|it| {
+            let hosts = [&it.ip, &it.hostname, &it.client_ipv4, &it.client_ipv6];
+            !it.handshake
+                && [it.port, it.tls_port].contains(&port)
+                && hosts.iter().any(|it| *it == host)
+        });
+        // A node that has lost its address to another must not hide it.
+        Some(nodes.max_by_key(|it| !it.failed && !it.suspect)?.id)
     }
 
     fn update_settings_view(&self, bus: &Bus, nodes: &[NodeView]) {
@@ -340,68 +348,45 @@ impl NodeLinks {
 
     /// Returns the shard of a data node, unless the node is known to be non-durable.
     pub fn shard_of(&self, node: &NodeId) -> Option<ShardId> {
-        self.lock().logged.get(node).copied()
+        let known = self.lock();
+        let node = known.node(node)?;
+        (!node.witness && !known.plain.contains(&node.id)).then_some(node.shard)
     }
 
     /// Updates the node addresses and shards from the bus's view.
     pub fn on_view(&self, bus: &Bus) {
         let nodes = bus.nodes();
         self.update_settings_view(bus, &nodes);
-        let mut shards: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
-        // Sort responsive nodes first, but keep the unresponsive ones too: if the cluster has
-        // forgotten this node, all other nodes look unresponsive to it. Also keep nodes regardless
-        // of whether they are durable, because that is unknown after a restart.
-        let others = nodes.iter().filter(|node| !node.myself && !node.failed);
-        let mut others: Vec<&NodeView> = others.filter(|node| !node.witness).collect();
-        others.sort_by_key(|node| node.suspect);
-        for node in others {
-            shards.entry(node.shard).or_default().push(node.id);
-        }
-        let may_have_log = |node: &&NodeView| !node.witness && !bus.has_no_log(&node.id);
-        let logged = nodes.iter().filter(may_have_log);
-        let logged = logged.map(|node| (node.id, node.shard)).collect();
-        let zoned = nodes.iter().filter(|it| !it.availability_zone.is_empty());
-        let zones = zoned
-            .map(|it| (it.id, it.availability_zone.clone()))
-            .collect();
-        let mut client_addresses = BTreeMap::new();
-        // A node that has lost its address to another must not hide it.
-        let (live, lost): (Vec<_>, Vec<_>) = nodes.iter().partition(|it| !it.failed && !it.suspect);
-        for node in lost.into_iter().chain(live).filter(|it| !it.handshake) {
-            let hosts = [
-                &node.ip,
-                &node.hostname,
-                &node.client_ipv4,
-                &node.client_ipv6,
-            ];
-            for host in hosts {
-                let ports = [node.port, node.tls_port];
-                client_addresses.extend(ports.map(|port| ((host.clone(), port), node.id)));
-            }
-        }
-        let places = nodes.into_iter().map(|node| {
-            // Fall back to loopback for a node that has not learned its own address yet.
-            let ip = Some(node.ip).filter(|ip| !ip.is_empty());
-            let local = (ip.is_none() && node.hostname.is_empty()).then(|| "127.0.0.1".into());
-            let host = Some(node.hostname).filter(|name| !name.is_empty());
-            let place = |host| Place {
-                host,
-                port: port_of(node.bus_port),
-            };
-            let places = [ip, host, local].into_iter().flatten().map(place).collect();
-            (node.id, places)
-        });
-        let mut places: BTreeMap<NodeId, Vec<Place>> = places.collect();
         let mut known = self.lock();
-        if injected("addresses_kept") {
-            places.append(&mut known.places);
+        for node in nodes.iter().filter(|_| injected("addresses_kept")) {
+            known
+                .first_places
+                .entry(node.id)
+                .or_insert_with(|| places_of(node));
         }
-        known.places = places;
-        known.client_addresses = client_addresses;
-        known.shards = shards;
-        known.logged = logged;
-        known.zones = zones;
+        let plain = nodes
+            .iter()
+            .filter(|it| !it.quorum && bus.has_no_log(&it.id));
+        known.plain = plain.map(|it| it.id).collect();
+        known.nodes = nodes;
     }
+}
+
+fn places_of(node: &NodeView) -> Vec<Place> {
+    let hosts = match [node.ip.as_str(), node.hostname.as_str()] {
+        // Fall back to loopback for a node that has not learned its own address yet.
+        ["", ""] => ["127.0.0.1", ""],
+        hosts => hosts,
+    };
+    let place = |host: &str| Place {
+        host: host.into(),
+        port: port_of(node.bus_port),
+    };
+    hosts
+        .into_iter()
+        .filter(|it| !it.is_empty())
+        .map(place)
+        .collect()
 }
 
 #[cfg(not(madsim))]
@@ -416,11 +401,22 @@ pub(crate) fn port_of(bus_port: u16) -> u16 {
 
 impl Links for NodeLinks {
     fn places(&self, node: &NodeId) -> Vec<Place> {
-        self.lock().places.get(node).cloned().unwrap_or_default()
+        let known = self.lock();
+        let first = known.first_places.get(node).cloned();
+        first
+            .or(known.node(node).map(places_of))
+            .unwrap_or_default()
     }
 
     fn nodes_of(&self, shard: &ShardId) -> Vec<NodeId> {
-        self.lock().shards.get(shard).cloned().unwrap_or_default()
+        let known = self.lock();
+        // Sort responsive nodes first, but keep the unresponsive ones too: if the cluster has
+        // forgotten this node, all other nodes look unresponsive to it. Also keep nodes regardless
+        // of whether they are durable, because that is unknown after a restart.
+        let mut nodes = Vec::from_iter(known.nodes.iter().filter(|it| it.shard == *shard));
+        nodes.retain(|it| !it.myself && !it.failed && !it.witness);
+        nodes.sort_by_key(|it| it.suspect);
+        nodes.iter().map(|it| it.id).collect()
     }
 
     fn dial(&self, place: Place) -> Dialing {
@@ -485,7 +481,11 @@ impl Links for NodeLinks {
 
     fn is_preferred(&self, node: &NodeId) -> bool {
         let known = self.lock();
-        known.zones.get(node) == Some(&known.preferred_zone)
+        let zone = &known.preferred_zone;
+        !zone.is_empty()
+            && known
+                .node(node)
+                .is_some_and(|it| it.availability_zone == *zone)
     }
 
     fn is_displaced(&self, node: &NodeId) -> bool {

@@ -298,7 +298,10 @@ impl Control {
     fn on_tick(&mut self) {
         let Some(host) = &mut self.host else { return };
         let (env, shards, handover) = (&self.env, &mut self.shards, &self.handover);
-        shards.show_members(&mut host.node.bus);
+        let is_sweep = host.node.is_sweep_due();
+        if is_sweep || !env.settings.witness {
+            shards.show_members(&mut host.node.bus);
+        }
         if let Some(forming) = &mut self.forming {
             forming::Handler {
                 env,
@@ -319,6 +322,10 @@ impl Control {
         if let Some(group) = shards.own_group() {
             handover.start_if_slow(group);
         }
+        self.zone.on_tick(env, shards, &host.node, handover);
+        if !is_sweep {
+            return;
+        }
         #[cfg(not(madsim))]
         if let Some(checks) = &mut self.link_checks {
             let now = std::time::Instant::now();
@@ -326,7 +333,6 @@ impl Control {
             self.reports.link_failures = checks.failures(now);
         }
         warn_of_electable(&host.node.bus, &mut self.reports.electable);
-        self.zone.on_tick(env, shards, &host.node, handover);
     }
 
     /// Handles the executor's report of the shard's committed state.

@@ -9,6 +9,7 @@ use crate::membership::member::{self, Context, Member};
 use crate::membership::{Shards, id_files, witness_records};
 use crate::requests::quorum;
 use crate::settings::Settings;
+use futures_util::stream::{self, StreamExt};
 use holdfast_executor::config::plain_text;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
@@ -17,6 +18,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use tracing::{error, info, warn};
+
+/// How many logs a witness opens at once. Each waits for several syncs, and can occupy a thread.
+const WITNESS_STARTS_MAX: usize = 16;
 
 /// Determines a data node's shard at startup from the marker files that are written when it changes
 /// shards. Returns `None` if there are none.
@@ -390,9 +394,11 @@ async fn start_witness_groups(
 ) -> Result<(), ControlError> {
     id_files::write(&*context.disk, &settings.name_file, context.name).await?;
     let (mut failed, mut missing) = (None, Vec::new());
-    for shard in known {
-        // A directory without a log is left over from an interrupted join.
-        let group = match context.start_witness(shard, false).await {
+    // A directory without a log is left over from an interrupted join.
+    let start = |shard| async move { (shard, context.start_witness(shard, false).await) };
+    let starts = stream::iter(known).map(start).buffered(WITNESS_STARTS_MAX);
+    for (shard, started) in starts.collect::<Vec<_>>().await {
+        let group = match started {
             Ok(group) => group,
             Err(error) => {
                 // Keep going, since the other shards still need this witness.
