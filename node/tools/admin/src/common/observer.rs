@@ -42,6 +42,9 @@ const EXTENSIONS_MAX: usize = 4;
 const FALLBACK_DELAY: Duration = Duration::from_millis(400);
 /// Interval of searching the reports for new addresses, which takes quadratic time.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum pause between rounds, per node. Each report lists all nodes while they disagree.
+const PAUSE_PER_NODE: Duration = Duration::from_millis(15);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Together, these limits stay below the usual limit of 1024 open files.
 const QUERIES_MAX: usize = 256;
 const IDLE_LINKS_MAX: usize = 512;
@@ -196,6 +199,12 @@ impl Observer {
 
     pub fn login(&self) -> &Target {
         &self.login
+    }
+
+    /// Sleeps for `shortest`, or longer in a large cluster, which polling would slow down.
+    pub fn pause(&self, shortest: Duration) {
+        let nodes = (self.links.len() + self.failed.len()) as u32;
+        std::thread::sleep(shortest.max(PAUSE_MAX.min(PAUSE_PER_NODE * nodes)));
     }
 
     /// Queries `seeds`, and every node that they know directly or indirectly.

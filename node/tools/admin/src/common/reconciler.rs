@@ -13,12 +13,15 @@ use holdfast_planner::report::LogReport;
 use holdfast_planner::step::{Call, slot_count};
 use holdfast_planner::{Cluster, Condition, Next, Shape, Step};
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// The timeout of each step while a cluster is formed.
 pub const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How many shards are formed at once.
+const PARALLEL_SHARDS_MAX: usize = 16;
 const ATTEMPTS_MAX: u32 = 10;
 /// The limit for a migration that fills its target, which rejects writes during each attempt.
 const FULL_ATTEMPTS_MAX: u32 = 2;
@@ -250,8 +253,8 @@ impl Reconciler {
 /// is for nodes that are being started or formed, so it takes no lock and repeats steps until the
 /// timeout. An error of `next` is a reason to wait.
 ///
-/// An observation queries every node, so in the first pass each accepted step is only predicted.
-/// The result is always observed, and steps that had no effect are then repeated one by one.
+/// An observation queries every node, so each is followed by all steps that can be predicted from
+/// it. The result is always observed, and steps that had no effect are then repeated.
 ///
 /// # Errors
 /// `next` refuses, or `timeout` has passed since the latest new step.
@@ -265,40 +268,78 @@ pub fn converge(
     let mut driver = Driver::new(timeout, Duration::ZERO);
     // Every node is needed, so a round that ends without a slow one would be wasted.
     observer.timeout = REPLY_TIMEOUT;
-    let mut is_first_pass = true;
     loop {
-        let mut cluster = observer.observe(seeds);
+        let cluster = observer.observe(seeds);
         let obstacle = match driver.accept(next(&cluster).unwrap_or_else(Next::Wait))? {
             Next::Done => return Ok(cluster),
-            Next::Do(mut step) => loop {
-                let last = driver.attempts_of(&step);
+            Next::Do(first) => {
+                let (mut steps, mut predicted) = (vec![first.clone()], cluster.clone());
+                predict(&mut predicted, &first);
+                while let Ok(Next::Do(step)) = next(&predicted)
+                    && !steps.contains(&step)
+                {
+                    predict(&mut predicted, &step);
+                    steps.push(step);
+                }
                 // A node that has just started rejects commands for a moment.
-                if last.is_some_and(|it| it.error.is_none() && it.is_recent()) {
-                    break silent_failure(&step, &cluster);
+                steps.retain(|step| {
+                    let last = driver.attempts_of(step);
+                    last.is_none_or(|it| it.error.is_some() || !it.is_recent())
+                });
+                let mut obstacle = None;
+                for (step, error) in send_all(observer.login(), &steps, &cluster) {
+                    let count = driver.attempts_of(step).map_or(1, |it| it.count + 1);
+                    driver.record(step.clone(), count, error.clone());
+                    obstacle = obstacle.or(error);
                 }
-                let count = last.map_or(1, |it| it.count + 1);
-                let error = send(observer.login(), &step, &cluster);
-                driver.record(step.clone(), count, error.clone());
-                if error.is_none() && is_first_pass {
-                    predict(&mut cluster, &step);
-                    match next(&cluster) {
-                        Ok(Next::Do(following)) => {
-                            step = following;
-                            continue;
-                        }
-                        outcome => is_first_pass = outcome != Ok(Next::Done),
-                    }
-                }
-                break error.unwrap_or_else(|| silent_failure(&step, &cluster));
-            },
+                obstacle.unwrap_or_else(|| silent_failure(&first, &cluster))
+            }
             Next::Wait(reason) | Next::Refuse(reason) => reason,
         };
         if driver.is_stalled() {
             let seconds = timeout.as_secs();
             return Err(format!("waited {seconds} s for {awaited}: {obstacle}"));
         }
-        sleep(POLL_INTERVAL);
+        observer.pause(POLL_INTERVAL);
     }
+}
+
+/// Sends steps in order until one fails, and returns the result of each that was sent. The joins
+/// of each shard are a separate sequence, because they mostly wait for disks and timers.
+fn send_all<'a>(
+    login: &Target,
+    steps: &'a [Step],
+    cluster: &Cluster,
+) -> Vec<(&'a Step, Option<String>)> {
+    let mut sequences = BTreeMap::<_, Vec<_>>::new();
+    for step in steps {
+        let shard = match step {
+            Step::Join { primary, .. } => Some(primary),
+            _ => None,
+        };
+        sequences.entry(shard).or_default().push(step);
+    }
+    let threads = sequences.len().min(PARALLEL_SHARDS_MAX);
+    let (queue, (sender, results)) = (Mutex::new(sequences), std::sync::mpsc::channel());
+    let take = || queue.lock().ok()?.pop_first();
+    let work = || {
+        while let Some((_, sequence)) = take() {
+            for step in sequence {
+                let error = send(login, step, cluster);
+                if sender.send((step, error.clone())).is_err() || error.is_some() {
+                    break;
+                }
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..threads {
+            // The other threads take the share of one that cannot start.
+            let _ = std::thread::Builder::new().spawn_scoped(scope, work);
+        }
+        work();
+    });
+    results.try_iter().collect()
 }
 
 /// Returns a cluster node's ID, also to a user who may only list the nodes.
@@ -315,22 +356,48 @@ fn own_id(connection: &mut Connection) -> Result<String, ClientError> {
 
 /// Sends all commands of a step, and returns one of their errors.
 fn send(login: &Target, step: &Step, cluster: &Cluster) -> Option<String> {
-    let send = |Call { node, argv }: &Call| {
+    let send = |calls: &[Call]| {
+        let node = &calls[0].node;
         let mut connection = connect(login, cluster.name(node), REPLY_TIMEOUT)?;
         if !cluster.is_server() && own_id(&mut connection)? != *node {
             let text = "another node has taken this address";
             return Err(ClientError::Refused(text.into()));
         }
-        connection.query(argv)
+        let mut result = Ok(());
+        for call in still_needed(step, calls, &mut connection) {
+            match connection.query(&call.argv) {
+                Err(refusal @ ClientError::Refused(_)) => result = Err(refusal),
+                reply => drop(reply?),
+            }
+        }
+        result
     };
-    let error = |call: &Call| {
+    let error = |calls: &[Call]| {
         Some(format!(
             "{}: {}",
-            cluster.name(&call.node),
-            send(call).err()?
+            cluster.name(&calls[0].node),
+            send(calls).err()?
         ))
     };
-    step.calls(cluster).iter().filter_map(error).min()
+    let calls = step.calls(cluster);
+    calls
+        .chunk_by(|a, b| a.node == b.node)
+        .filter_map(error)
+        .min()
+}
+
+/// Omits the introductions that gossip has made since the observation. Meeting a known node costs
+/// two more handshakes.
+fn still_needed<'a>(step: &Step, calls: &'a [Call], connection: &mut Connection) -> Vec<&'a Call> {
+    let Step::Meet { others, .. } = step else {
+        return calls.iter().collect();
+    };
+    let known = NodeLine::parse_all(&connection.text(&["CLUSTER", "NODES"]).unwrap_or_default());
+    let unknown = calls
+        .iter()
+        .zip(others)
+        .filter(|(_, id)| known.iter().all(|it| it.id != **id));
+    unknown.map(|(call, _)| call).collect()
 }
 
 /// Returns the log of a migration's target, if the source only knows that the link was closed.

@@ -13,7 +13,6 @@ use render::Style;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,7 +103,7 @@ impl Monitor {
                 let _ = writeln!(io::stderr(), "waiting: {}", printable(&status.headline));
                 headline = status.headline;
             }
-            sleep(if self.is_watching {
+            self.observer.pause(if self.is_watching {
                 WATCH_INTERVAL
             } else {
                 WAIT_INTERVAL
