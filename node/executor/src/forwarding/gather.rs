@@ -17,7 +17,7 @@ use crate::core::Core;
 use crate::executor::Executor;
 use bytes::{Buf, BufMut};
 use holdfast_resp::{Parse, RequestParser, write};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a command waits for peers. A peer that misses the deadline is skipped until it responds
 /// again.
@@ -32,23 +32,25 @@ pub(crate) struct Response {
 
 #[derive(Debug)]
 struct Gather {
-    request: Session,
+    client: ConnId,
     awaited: Vec<LinkId>,
     deadline_ms: u64,
     sum: Response,
 }
 
-/// Commands that are waiting for peers or have their responses, by client.
+/// Commands that are waiting for peers or have their responses.
 #[derive(Debug, Default)]
 pub(super) struct Gathers {
     begun: u64,
-    waiting: BTreeMap<ConnId, Gather>,
+    /// In the order of the requests, which is also that of their responses and deadlines.
+    waiting: BTreeMap<Session, Gather>,
+    waiting_clients: BTreeSet<ConnId>,
     finished: BTreeMap<ConnId, Response>,
 }
 
 impl Gathers {
     pub fn deadline_ms(&self) -> Option<u64> {
-        self.waiting.values().map(|it| it.deadline_ms).min()
+        self.waiting.values().next().map(|it| it.deadline_ms)
     }
 
     pub fn stop_awaiting(&mut self, link: LinkId) {
@@ -64,7 +66,7 @@ impl Gathers {
         mut text: &[u8],
     ) -> Result<(), Invalid> {
         let count = text.try_get_u64_le()?;
-        if let Some(gather) = self.waiting.values_mut().find(|it| it.request == request) {
+        if let Some(gather) = self.waiting.get_mut(&request) {
             gather.awaited.retain(|it| *it != link);
             gather.sum.count += count;
             gather.sum.text.extend_from_slice(text);
@@ -78,7 +80,7 @@ impl Forwarding {
     /// client has to wait.
     pub(crate) fn gather(&mut self, id: ConnId, words: &[&[u8]], now_ms: u64) -> bool {
         let gathers = &mut self.peers.gathers;
-        if gathers.waiting.contains_key(&id) {
+        if gathers.waiting_clients.contains(&id) {
             return true;
         }
         gathers.begun += 1;
@@ -97,12 +99,13 @@ impl Forwarding {
             return false;
         }
         let gather = Gather {
-            request,
+            client: id,
             awaited,
             deadline_ms: now_ms + TIMEOUT_MS,
             sum: Response::default(),
         };
-        gathers.waiting.insert(id, gather);
+        gathers.waiting.insert(request, gather);
+        gathers.waiting_clients.insert(id);
         true
     }
 
@@ -116,7 +119,9 @@ impl Forwarding {
         };
         gathers.finished.retain(|id, _| is_parked(id));
         let is_over = |it: &Gather| it.awaited.is_empty() || now_ms >= it.deadline_ms;
-        for (id, gather) in gathers.waiting.extract_if(.., |_, it| is_over(it)) {
+        while let Some(first) = gathers.waiting.first_entry().filter(|it| is_over(it.get())) {
+            let (id, gather) = (first.get().client, first.remove());
+            gathers.waiting_clients.remove(&id);
             for peer in self.peers.nodes.values_mut() {
                 peer.is_responsive &= peer.link.is_none_or(|it| !gather.awaited.contains(&it));
             }

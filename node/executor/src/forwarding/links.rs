@@ -6,6 +6,7 @@ use super::claims::Claims;
 use super::frames::{self, Kind, NO_CLIENT, Offer};
 use super::messages::{Links, ToLinks};
 use super::peers::{Peers, Watcher};
+use super::ports::Ports;
 use super::proxy::logins::ProxyLogin;
 use super::published::Dropped;
 use super::read_index::ReadRequests;
@@ -127,7 +128,9 @@ pub(super) struct Port {
     /// Bytes that the driver has yet to send.
     pub queued: Account,
     /// The free memory at the end of the last turn.
-    memory_room: Option<u64>,
+    pub memory_room: Option<u64>,
+    /// For how many more idle turns [`Ports`] visits this link.
+    pub active_turns: u8,
     /// Forwarded clients whose replies wait for link capacity.
     pub held_up: Vec<ConnId>,
     pub scripts: Sharing,
@@ -243,7 +246,11 @@ pub(crate) struct Forwarding {
     /// The `Unblock` requests whose commands have not blocked yet: the command's number, and
     /// whether it gets an error.
     pub unblocks: BTreeMap<(LinkId, Session), (u64, bool)>,
-    pub(super) ports: BTreeMap<LinkId, Port>,
+    pub(super) ports: Ports,
+    /// Whether the forwarding links ask for keyspace events.
+    pub(super) asks_for_events: bool,
+    /// The routing version and primary for which no uplink is replaced.
+    reviewed_uplinks: Option<(u64, Option<Option<NodeId>>)>,
     /// Data sent over the loopback links and not yet processed.
     pub(super) own: Vec<(LinkId, Bytes)>,
     pub(super) sentinel_grace: Option<SentinelGrace>,
@@ -341,6 +348,7 @@ impl Forwarding {
             && let Some(uplink) = self.connect(to)
         {
             self.uplinks.insert(to, uplink);
+            self.reviewed_uplinks = None;
         }
         let uplink = self.uplinks.get(&to).filter(|uplink| uplink.is_open);
         let port = uplink.and_then(|uplink| self.ports.get(&uplink.link));
@@ -370,10 +378,7 @@ impl Forwarding {
             }
             None => {
                 self.open(LinkId::Accepted(OWN), true);
-                self.ports
-                    .entry(LinkId::Dialled(OWN))
-                    .or_default()
-                    .negotiate();
+                self.ports.get_or_open(LinkId::Dialled(OWN)).negotiate();
                 LinkId::Dialled(OWN)
             }
         };
@@ -427,10 +432,7 @@ impl Forwarding {
 
     /// Passes all buffered output to the link driver or the loopback queue.
     pub(crate) fn send(&mut self) {
-        for (link, port) in &mut self.ports {
-            if port.out.is_empty() {
-                continue;
-            }
+        self.ports.end_turn(|link, port| {
             port.ahead_bytes = 0;
             let capacity = port.out.capacity();
             let mut last = Bytes::from(std::mem::take(&mut port.out));
@@ -456,7 +458,7 @@ impl Forwarding {
                     });
                 }
             }
-        }
+        });
     }
 
     /// Returns the error for clients while the server is not ready to serve them.
@@ -470,7 +472,8 @@ impl Forwarding {
     pub fn wake_held_up(&mut self, core: &mut Core) -> bool {
         let mut has_woken = false;
         let room = core.host.memory_room();
-        for port in self.ports.values_mut() {
+        self.ports.set_memory_room(room);
+        self.ports.for_each_active(|_, port| {
             port.memory_room = Some(room);
             if !port.held_up.is_empty() && port.reply_room(room) > 0 {
                 // The first client may already have had a part of its reply.
@@ -478,7 +481,7 @@ impl Forwarding {
                 has_woken = true;
                 port.held_up.drain(..).for_each(|id| core.mark_dirty(id));
             }
-        }
+        });
         has_woken
     }
 
@@ -507,7 +510,7 @@ impl Forwarding {
         };
         match to {
             Some(_) => self.hang_up(uplink.link),
-            None => self.ports.retain(|link, _| !OWN_ENDS.contains(link)),
+            None => OWN_ENDS.iter().for_each(|end| self.ports.remove(end)),
         }
         self.note_interest(core);
         true
@@ -554,9 +557,9 @@ impl Forwarding {
         let is_replaced = |uplink: &Uplink| uplink.replaced_since_ms.is_some();
         let polls = !self.listed.is_empty()
             || self.claims.has_waiters()
-            || self.uplinks.values().any(is_replaced)
+            || self.reviewed_uplinks.is_none() && self.uplinks.values().any(is_replaced)
             || self.has_incomplete_feed()
-            || self.ports.values().any(|it| !it.held_up.is_empty());
+            || self.ports.active().any(|it| !it.held_up.is_empty());
         let poll_ms = match (polls, !self.owing.is_empty()) {
             (true, _) => Some(now_ms + POLL_MS),
             (false, true) => Some(now_ms + READ_POLL_MS),
@@ -592,6 +595,10 @@ impl Forwarding {
         let Some(routing) = core.shard.routing.clone() else {
             return Vec::new();
         };
+        let state = (routing.version, primary);
+        if self.reviewed_uplinks.replace(state) == Some(state) {
+            return Vec::new();
+        }
         let is_server = core.settings.mode.is_durable_server();
         let (mut ended, uses_replicas) = (Vec::new(), self.uses_replicas());
         for (to, uplink) in &mut self.uplinks {
@@ -606,6 +613,7 @@ impl Forwarding {
                 true => primary.is_some_and(|primary| primary != *to),
                 false => uplink.had_slots && !uplink.has_slots,
             };
+            self.reviewed_uplinks.take_if(|_| is_replaced);
             // A node that reports that it is not the primary has ended its former sessions itself.
             if !is_replaced || uses_replicas && uplink.offer == Offer::Wait {
                 uplink.replaced_since_ms = None;

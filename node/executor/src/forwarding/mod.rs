@@ -60,6 +60,7 @@ mod outage;
 mod outcomes;
 mod peers;
 pub(crate) mod placement;
+mod ports;
 mod preludes;
 pub mod proxy;
 mod published;

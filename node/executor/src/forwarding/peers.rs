@@ -246,7 +246,7 @@ impl Forwarding {
         if core.settings.is_proxy {
             return;
         }
-        let is_watched = self.ports.values().any(|it| it.watcher.is_some());
+        let is_watched = self.ports.active().any(|it| it.watcher.is_some());
         let changed = channels.take_changed(is_watched, || {
             core.host.memory_room() as usize / self.ports.len().max(1)
         });
@@ -285,14 +285,14 @@ impl Forwarding {
 
     /// Whether another node or a proxy wants this node's `MONITOR` lines.
     pub(super) fn is_monitored(&self) -> bool {
-        let mut watchers = self.ports.values().filter_map(|it| it.watcher.as_ref());
+        let mut watchers = self.ports.active().filter_map(|it| it.watcher.as_ref());
         watchers.any(|it| it.wants_monitor) || self.peers.proxies.want_monitor()
     }
 
     /// Whether some node has not yet received the full initial copy of this node's subscriber
     /// counts.
     pub(super) fn has_incomplete_feed(&self) -> bool {
-        let mut watchers = self.ports.values().filter_map(|it| it.watcher.as_ref());
+        let mut watchers = self.ports.active().filter_map(|it| it.watcher.as_ref());
         watchers.any(|watcher| !watcher.feed.is_complete())
     }
 

@@ -148,7 +148,7 @@ impl Forwarding {
     /// Returns the size of the frames that this turn has added to all links, if each also gets a
     /// copy of `held` bytes of messages.
     pub(crate) fn unsent_bytes(&self, held: usize) -> usize {
-        self.ports.values().map(|port| port.out.len() + held).sum()
+        self.ports.active().map(|it| it.out.len()).sum::<usize>() + held * self.ports.len()
     }
 
     /// Returns an upper bound for the number of links that copy a message.
@@ -169,12 +169,15 @@ impl Forwarding {
     pub(crate) fn ask_for_events(&mut self, asks: bool) {
         // A proxy receives events over its feed links.
         let asks = asks && self.proxy().is_none();
-        for (link, port) in &mut self.ports {
+        if std::mem::replace(&mut self.asks_for_events, asks) != asks {
+            self.ports.activate_all();
+        }
+        self.ports.for_each_active(|link, port| {
             if link.is_for_forwarding() && port.wants_events != asks {
                 port.wants_events = asks;
                 frames::put_number(&mut port.out, Kind::WantEvents, NO_CLIENT, asks.into());
             }
-        }
+        });
     }
 
     pub(crate) fn on_want_events(&mut self, core: &mut Core, link: LinkId, asks: bool) {

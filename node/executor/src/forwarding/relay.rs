@@ -202,7 +202,7 @@ impl Forwarding {
     /// Whether frames are waiting for the end of the next turn. A client that is closed after the
     /// links were written leaves one behind, and stays blocked on the primary until it is sent.
     pub(crate) fn has_unsent_frames(&self) -> bool {
-        self.ports.values().any(|port| !port.out.is_empty())
+        self.ports.active().any(|port| !port.out.is_empty())
     }
 
     /// Lists a client that has closed its sending side. Its lanes then claim their keys, and report

@@ -135,8 +135,8 @@ impl Forwarding {
     /// Returns the link to a node, dialling it if necessary.
     fn asking_link(&mut self, to: NodeId, me: NodeId, now_ms: u64) -> Result<u64, &'static str> {
         if to == me {
-            self.ports.entry(LinkId::Accepted(OWN)).or_default();
-            self.ports.entry(LinkId::Dialled(OWN)).or_default();
+            self.ports.get_or_open(LinkId::Accepted(OWN));
+            self.ports.get_or_open(LinkId::Dialled(OWN));
             self.asking.links.insert(me, LinkState::Open(OWN));
         }
         match self.asking.links.get(&to) {
@@ -219,7 +219,7 @@ impl Forwarding {
         if let Some(state) = self.asking.state_of(link)
             && let LinkState::Dialling(number, out) = state
         {
-            self.ports.entry(link).or_default().out = std::mem::take(out);
+            self.ports.get_or_open(link).out = std::mem::take(out);
             *state = LinkState::Open(*number);
         }
     }

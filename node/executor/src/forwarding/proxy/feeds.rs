@@ -630,8 +630,9 @@ impl Forwarding {
         if let Some(proxy) = &mut self.peers.proxy
             && proxy.vouchers.get(&user) != Some(&voucher)
         {
-            (self.ports.values_mut())
-                .for_each(|it| wire::put(&mut it.out, Type::Voucher, &voucher));
+            (&mut self.ports)
+                .into_iter()
+                .for_each(|(_, it)| wire::put(&mut it.out, Type::Voucher, &voucher));
             for (_, feed) in proxy.nodes.values_mut() {
                 feed.renewed.remove(vouchers::user_of(&voucher));
             }
