@@ -94,9 +94,9 @@ impl Forwarding {
     /// Makes the open links behave like those with a node of release 1.0.
     #[cfg(test)]
     pub(crate) fn disable_preludes(&mut self) {
-        self.ports
-            .values_mut()
-            .for_each(|it| it.has_preludes = false);
+        for (_, port) in &mut self.ports {
+            port.has_preludes = false;
+        }
     }
 
     /// Reports the state that a forwarded client's current command has changed, ahead of the reply.
