@@ -177,7 +177,7 @@ impl Context {
     /// [`io::ErrorKind::Unsupported`] if it does not support this kind of connection.
     pub async fn line(&self, callee: Callee, kind: ConnectionKind) -> io::Result<Line> {
         let member = callee.id.unwrap_or_default();
-        if !lock(&self.redial).admit(member, self.clock.now()) {
+        if !lock(&self.redial).admit(member, self.clock.now(), redial::DELAY_MAX) {
             return Err(io::Error::other("the member was unreachable a moment ago"));
         }
         let connected = self.connect(callee, kind).await;
@@ -198,7 +198,9 @@ impl Context {
         client: &mut RaftServiceClient<Channel>,
         request: wire::VoteRequest,
     ) -> Result<tonic::Response<wire::VoteReply>, tonic::Status> {
-        if !request.leadership_transfer && !lock(&self.redial).admit(member, self.clock.now()) {
+        // A longer delay would postpone the election after a partition has healed.
+        let (now, delay_max) = (self.clock.now(), self.election_max / 2);
+        if !request.leadership_transfer && !lock(&self.redial).admit(member, now, delay_max) {
             return Err(tonic::Status::unavailable("was unreachable a moment ago"));
         }
         let reply = client.pre_vote(request).await;

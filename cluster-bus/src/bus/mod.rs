@@ -123,6 +123,7 @@ struct Todo {
     sync: bool,
     state: bool,
     broadcast: bool,
+    notify_members: bool,
     view: bool,
     /// A non-urgent change, such as a node's name, is waiting to be published in the routing table.
     news: bool,
@@ -379,6 +380,9 @@ impl Bus {
             self.actions
                 .push_front(Action::Persist { text, sync: true });
         }
+        if std::mem::take(&mut self.todo.notify_members) && !self.todo.broadcast {
+            self.notify_members(now);
+        }
         if std::mem::take(&mut self.todo.broadcast) {
             self.delays.announcement = None;
             self.broadcast_pong(now);
@@ -396,7 +400,7 @@ impl Bus {
         }
     }
 
-    /// Marks `nodes.conf` as dirty. It is written on a later tick or, with `sync`, before any
+    /// Marks `nodes.conf` as dirty. It is written on the next tick or, with `sync`, before any
     /// other action.
     fn save(&mut self, sync: bool) {
         if let Some(leader) = self.my_leader() {

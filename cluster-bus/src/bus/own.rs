@@ -257,9 +257,9 @@ impl Bus {
         }
         info.followed = followed;
         self.health.unfollowed_since = (!followed).then_some(now.mono_ms);
-        // If the loss of quorum was broadcast, broadcast the recovery too.
-        if followed && std::mem::take(&mut self.health.told_unfollowed) {
-            self.announce();
+        if followed {
+            // If the loss of quorum was broadcast, broadcast the recovery too.
+            self.todo.broadcast |= std::mem::take(&mut self.health.told_unfollowed);
         }
     }
 

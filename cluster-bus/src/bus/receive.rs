@@ -31,20 +31,10 @@ impl Bus {
                 return Ok(());
             }
         }
-        let had_view = self.todo.view;
         let taken = decode(packet).and_then(|mut message| {
             self.arrange_ports(&mut message);
-            self.take(link, &message, now)
+            self.paced(link, |bus| bus.take(link, &message, now))
         });
-        let sender = self.links.get(&link).and_then(|it| it.node);
-        let is_remote = sender.is_some_and(|ix| self.table.node(ix).shard != self.my().shard);
-        if is_remote
-            && !had_view
-            && self.log.outranked.is_empty()
-            && self.shard_truth().is_none_or(|it| it.leaving.is_empty())
-        {
-            self.postpone_view();
-        }
         if let Err(reason) = taken {
             self.count_dropped(reason);
         }

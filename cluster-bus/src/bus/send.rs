@@ -289,6 +289,16 @@ impl Bus {
         }
     }
 
+    /// Like `broadcast_pong`, but only to the members of this node's shards.
+    pub(super) fn notify_members(&mut self, now: Now) {
+        let members = self
+            .live_links()
+            .filter(|(it, _)| it.shard == self.my().shard || self.has_member(&it.id));
+        for link in Vec::from_iter(members.map(|(_, link)| link)) {
+            self.send_ping(link, MessageType::Pong, now);
+        }
+    }
+
     pub(super) fn send_fail(&mut self, failed: Ix) {
         let packet = encode_fail(&self.header(), &self.table.node(failed).id);
         self.broadcast(MessageType::Fail, &packet);

@@ -16,8 +16,8 @@ const CONNECTS_PER_HALF_TIMEOUT: u64 = 10;
 /// this, up to the maximum.
 const SILENCE_PARTS: u64 = 16;
 const REDIAL_MAX_MS: u64 = 1000;
-/// If many nodes are down, the delay grows by this much for each, up to a quarter of the node
-/// timeout. The elections that follow the loss of a zone need the CPU more.
+/// In a large durable cluster, the delay grows by this much for each lost node, up to a quarter of
+/// the node timeout. The elections that follow the loss of a zone need the CPU more.
 const REDIAL_MS_PER_NODE: u64 = TICK_MS / 2;
 /// The time between two calls of [`Bus::on_tick`], in milliseconds.
 pub const TICK_MS: u64 = 128;
@@ -51,9 +51,14 @@ impl Bus {
     fn backs_off(&self, node: &Node, now: Now) -> bool {
         let timeout_ms = self.cfg.node_timeout_ms;
         let silent_ms = node.liveness.ping_sent.map_or(0, |at| now.since(at));
+        let tries_name = node.conn.try_name && !node.addr.hostname.is_empty();
+        let lost = match self.pace_ticks() == 0 || tries_name || self.has_member(&node.id) {
+            true => 0,
+            false => self.ticks.unlinked,
+        };
         let delay_ms = (timeout_ms / 2 / CONNECTS_PER_HALF_TIMEOUT)
             .max(REDIAL_MAX_MS.min(silent_ms / SILENCE_PARTS))
-            .max((self.ticks.unlinked * REDIAL_MS_PER_NODE).min(timeout_ms / 4));
+            .max((lost * REDIAL_MS_PER_NODE).min(timeout_ms / 4));
         let is_recent = |at| now.since(at) < delay_ms;
         node.conn.inbound.is_none() && node.conn.connect_tried.is_some_and(is_recent)
     }

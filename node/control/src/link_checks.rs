@@ -17,10 +17,12 @@ use tracing::{info, warn};
 /// The interval between the checks of one peer, in a small system.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The interval grows with the cluster, so that a witness of all shards makes and answers at most
-/// about three checks per second. A cause that affects all nodes is still found at once.
+/// about three checks per second.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(300);
-/// The delay before a failed check is repeated.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The limit between data nodes, which have few peers.
+const DATA_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// A failed check is repeated this many times as often.
+const RETRY_FACTOR: u32 = 8;
 /// The interval between updates of the list of peers.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,7 +81,12 @@ impl LinkChecks {
 
     /// Collects the results of finished checks, and starts those that are due.
     pub fn on_tick(&mut self, bus: &Bus, config: &Config, now: Instant) {
-        let interval = INTERVAL_MIN.max(INTERVAL_PER_NODE * bus.node_count() as u32);
+        let longest = INTERVAL_MIN.max(INTERVAL_PER_NODE * bus.node_count() as u32);
+        let interval = |id| match bus.config().witness || bus.node(&id).is_some_and(|it| it.witness)
+        {
+            true => longest,
+            false => longest.min(DATA_INTERVAL_MAX),
+        };
         if self.listed_at.is_none_or(|at| now >= at + LIST_INTERVAL) {
             self.listed_at = Some(now);
             let wanted = match config.get("durability") {
@@ -92,7 +99,7 @@ impl LinkChecks {
                 self.peers.entry(id).or_insert_with(|| Peer {
                     proofs,
                     // IDs are random, so this spreads the checks over the interval.
-                    starts_at: now + interval * u32::from(id.0[0] ^ bus.my_id().0[1]) / 256,
+                    starts_at: now + interval(id) * u32::from(id.0[0] ^ bus.my_id().0[1]) / 256,
                     running: None,
                     history: History::default(),
                 });
@@ -100,8 +107,13 @@ impl LinkChecks {
         }
         for (&id, peer) in &mut self.peers {
             match peer.running.as_mut().map(oneshot::Receiver::try_recv) {
-                Some(Ok(result)) => peer.finish(id, result, interval),
-                None if peer.is_due(now, interval, || {
+                Some(Ok(result)) => peer.finish(
+                    id,
+                    result,
+                    interval(id),
+                    interval(bus.my_id()) / RETRY_FACTOR,
+                ),
+                None if peer.is_due(now, longest, || {
                     bus.node(&id).is_some_and(|it| it.connected)
                 }) =>
                 {
@@ -136,12 +148,14 @@ impl Peer {
             && (self.history.failure.is_none() || now >= self.starts_at + interval || is_linked())
     }
 
-    fn finish(&mut self, id: NodeId, result: Result<(), Cause>, interval: Duration) {
-        let pause = if result.is_ok() {
-            interval
-        } else {
-            RETRY_DELAY
-        };
+    fn finish(
+        &mut self,
+        id: NodeId,
+        result: Result<(), Cause>,
+        interval: Duration,
+        retry: Duration,
+    ) {
+        let pause = if result.is_ok() { interval } else { retry };
         let had_failed = self.history.failure.is_some();
         self.history.record(self.starts_at, result);
         (self.starts_at, self.running) = (self.starts_at + pause, None);

@@ -12,7 +12,7 @@ use crate::clock::Moment;
 
 /// The delay is the duration of the outage so far, divided by this.
 const OUTAGE_PARTS: u32 = 8;
-const DELAY_MAX: Duration = Duration::from_secs(1);
+pub const DELAY_MAX: Duration = Duration::from_secs(1);
 /// A member that has not been dialled for this long is forgotten.
 const RECORD_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -27,14 +27,14 @@ pub struct Redial(BTreeMap<MemberId, Outage>);
 
 impl Redial {
     /// Returns whether an attempt may start now, and records it if so.
-    pub fn admit(&mut self, member: MemberId, now: Moment) -> bool {
+    pub fn admit(&mut self, member: MemberId, now: Moment, delay_max: Duration) -> bool {
         self.0
             .retain(|_, it| now.since(it.dialled) < RECORD_AGE_MAX);
         let outage = self.0.entry(member).or_insert(Outage {
             began: now,
             dialled: now,
         });
-        let delay = DELAY_MAX.min(outage.dialled.since(outage.began) / OUTAGE_PARTS);
+        let delay = delay_max.min(outage.dialled.since(outage.began) / OUTAGE_PARTS);
         let is_due = now.since(outage.dialled) >= delay;
         if is_due {
             outage.dialled = now;
@@ -56,7 +56,9 @@ mod tests {
         let (mut redial, member) = (Redial::default(), MemberId([1; 20]));
         let attempts = |redial: &mut Redial, tenths: std::ops::Range<u64>| {
             let times = tenths.map(|it| Moment::default().after(Duration::from_millis(100 * it)));
-            times.filter(|now| redial.admit(member, *now)).count()
+            times
+                .filter(|now| redial.admit(member, *now, DELAY_MAX))
+                .count()
         };
         assert_eq!(attempts(&mut redial, 0..10), 10);
         attempts(&mut redial, 10..100);

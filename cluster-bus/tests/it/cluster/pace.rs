@@ -56,6 +56,11 @@ fn simultaneous_failovers_share_views_and_do_not_collide() {
     world.run(100);
     assert_eq!(world.buses[0].view_version(), version + 2);
     world.agreed(16383, 2 * SHARDS - 1);
+
+    // An operator's change does not wait for the interval between saves.
+    world.buses[0].forget(&name(1), world.now).unwrap();
+    world.run(100);
+    assert!(!world.disks[0].contains(&name(1).to_string()));
 }
 
 #[test]
@@ -65,8 +70,7 @@ fn claims_that_are_not_saved_cause_no_sync() {
     world.restart(0);
     let actions = actions(&mut world, |it| it.run(200));
     assert!(world.buses[0].slot_claims().get(16383).is_some());
-    let saves = Vec::from_iter(actions.iter().filter(|it| it.starts_with("0 Persist")));
-    assert_eq!(saves.len(), 1);
+    assert!(!actions.iter().any(|it| it.contains("sync: true")));
 }
 
 #[test]

@@ -299,7 +299,9 @@ impl Control {
         let Some(host) = &mut self.host else { return };
         let (env, shards, handover) = (&self.env, &mut self.shards, &self.handover);
         let is_sweep = host.node.is_sweep_due();
-        if is_sweep || !env.settings.witness {
+        // Only a witness can have many members.
+        let visits_members = is_sweep || !env.settings.witness;
+        if visits_members {
             shards.show_members(&mut host.node.bus);
         }
         if let Some(forming) = &mut self.forming {
@@ -323,16 +325,15 @@ impl Control {
             handover.start_if_slow(group);
         }
         self.zone.on_tick(env, shards, &host.node, handover);
-        if !is_sweep {
-            return;
-        }
         #[cfg(not(madsim))]
-        if let Some(checks) = &mut self.link_checks {
+        if let Some(checks) = self.link_checks.as_mut().filter(|_| visits_members) {
             let now = std::time::Instant::now();
             checks.on_tick(&host.node.bus, &env.config, now);
             self.reports.link_failures = checks.failures(now);
         }
-        warn_of_electable(&host.node.bus, &mut self.reports.electable);
+        if is_sweep {
+            warn_of_electable(&host.node.bus, &mut self.reports.electable);
+        }
     }
 
     /// Handles the executor's report of the shard's committed state.

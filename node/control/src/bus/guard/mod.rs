@@ -38,8 +38,6 @@ const FILE_MAX: u64 = 4 << 20;
 /// Minimum interval between two writes of the file, and the delay after a failed one.
 const SAVE_PAUSE: Duration = Duration::from_millis(100);
 const SAVE_RETRY: Duration = Duration::from_secs(5);
-/// The interval grows by its minimum for this many bytes, or about five tickets.
-const SAVE_BYTES_PER_PAUSE: usize = 512;
 /// Minimum interval between log messages about the same kind of refusal.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of shards whose secrets a witness offers to one node.
@@ -120,8 +118,6 @@ impl Guard {
                 self.unsaved.notified().await;
             }
             let text = lock(&self.state).encode();
-            let pause =
-                SAVE_RETRY.min(SAVE_PAUSE * text.len().div_ceil(SAVE_BYTES_PER_PAUSE) as u32);
             let saved = match disk.create_dir_all(&dir).await {
                 Ok(()) => checksummed::replace(&*disk, &path, text.into()).await,
                 failed => failed,
@@ -130,7 +126,7 @@ impl Guard {
                 warn!("Cannot save {}: {error}", path.display());
             }
             has_failed = saved.is_err();
-            tokio::time::sleep(if has_failed { SAVE_RETRY } else { pause }).await;
+            tokio::time::sleep(if has_failed { SAVE_RETRY } else { SAVE_PAUSE }).await;
         }
     }
 
