@@ -170,6 +170,7 @@ impl Control {
         let Env {
             config,
             settings,
+            executor,
             disk,
             ..
         } = &self.env;
