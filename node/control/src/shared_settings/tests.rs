@@ -1,5 +1,7 @@
 //! Tests for the cost of a change: what is written, what is sent, and to which nodes.
 
+mod scale;
+
 use super::file::SettingsFile;
 use super::repair::neighbors;
 use super::wire::{Channel, Content, Editions, Kind};
