@@ -96,7 +96,6 @@ impl Sentinel {
         if port == 0 {
             return Ok(None);
         }
-        let buffers = executor.read_now(Executor::buffer_account).await;
         let (view, shown) = watch::channel(Arc::default());
         let shared = Shared {
             names: config
@@ -109,11 +108,17 @@ impl Sentinel {
             guard: Arc::default(),
             clients: Arc::default(),
             excess: Account::default(),
-            buffers: buffers.map_err(io::Error::other)?,
+            buffers: Account::default(),
         };
         let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         for listener in listen(config.get("bind"), port).await? {
-            tokio::spawn(accept(listener, shared.clone(), room.clone()));
+            let (shared, room, executor) = (shared.clone(), room.clone(), executor.clone());
+            tokio::spawn(async move {
+                // The executor starts only after this function has returned.
+                if let Ok(buffers) = executor.read_now(Executor::buffer_account).await {
+                    accept(listener, Shared { buffers, ..shared }, room).await;
+                }
+            });
         }
         let by_name = config.get("cluster-preferred-endpoint-type") == "hostname";
         Ok(Some(Sentinel {
