@@ -10,7 +10,7 @@ use crate::connection::directory::Directory;
 use crate::core::Core;
 use crate::core::host::{Host, InstallTls};
 use crate::executor::Executor;
-use holdfast_config::{Config, DIRECTIVES, lookup};
+use holdfast_config::{Config, DIRECTIVES, SetError, lookup};
 use std::net::IpAddr;
 
 /// Limits the threads. Further clients wait for one of them to finish.
@@ -21,8 +21,12 @@ pub(super) const LDAP: &str = "ldap.";
 /// The directives that reopen the listeners.
 const LISTENING: [&str; 3] = ["bind", "port", "tls-port"];
 
+fn affects_files(name: &str) -> bool {
+    name.starts_with(TLS) || name.starts_with(LDAP) || name == "dir"
+}
+
 fn is_relevant(name: &str) -> bool {
-    name.starts_with(TLS) || name.starts_with(LDAP) || name == "dir" || LISTENING.contains(&name)
+    affects_files(name) || LISTENING.contains(&name)
 }
 
 /// Returns the host names that setting the directives `names` must resolve.
@@ -50,7 +54,7 @@ impl Inputs {
     fn of(config: &Config, names: &[&str]) -> Option<Inputs> {
         let [loads_tls, loads_ldap] =
             [TLS, LDAP].map(|prefix| names.iter().any(|it| it.starts_with(prefix)));
-        let relevant = DIRECTIVES.iter().filter(|it| is_relevant(it.name));
+        let relevant = DIRECTIVES.iter().filter(|it| affects_files(it.name));
         let hosts = hosts_to_resolve(config, names);
         (loads_tls || loads_ldap || !hosts.is_empty()).then(|| Inputs {
             values: relevant.map(|it| config.get(it.name).to_owned()).collect(),
@@ -169,29 +173,30 @@ fn on_loaded(ex: &mut Executor, id: ConnId, loaded: Vec<(Inputs, Loaded)>) {
     }
 }
 
-/// Returns the certificates for `new`, in which `names` have been set. They are loaded here if the
-/// host has no threads, or if the [`Plan`] was wrong: an earlier step may have been refused.
+/// Returns the certificates for `new`, in which `names` have been set. They are loaded here only if
+/// there is no [`Plan`], as on a host without threads. Fails if the plan was for other values.
 pub(super) fn take(
     ex: &mut Executor,
     client: Option<ConnId>,
     new: &Config,
     names: &[&str],
-) -> Loaded {
+) -> Result<Loaded, SetError> {
     let Some(inputs) = Inputs::of(new, names) else {
-        return Loaded::default();
+        return Ok(Loaded::default());
     };
-    let planned = client.and_then(|id| {
-        let all = &mut ex
-            .shared_settings
-            .io
-            .waiters
-            .get_mut(&id)?
-            .certificates
-            .loaded;
-        let at = all.iter().position(|it| it.0 == inputs)?;
-        Some(all.remove(at).1)
-    });
-    planned.unwrap_or_else(|| inputs.load(&*ex.core.host, new))
+    let waiter = client.and_then(|id| ex.shared_settings.io.waiters.get_mut(&id));
+    let planned = waiter.map(|it| &mut it.certificates.loaded);
+    let Some(planned) = planned.filter(|it| !it.is_empty()) else {
+        return Ok(inputs.load(&*ex.core.host, new));
+    };
+    match planned.iter().position(|it| it.0 == inputs) {
+        Some(at) => Ok(planned.remove(at).1),
+        None => Err(SetError::Refused {
+            name: names[0].into(),
+            reason: "It depends on another CONFIG SET that failed or came between. Try again"
+                .into(),
+        }),
+    }
 }
 
 #[cfg(test)]

@@ -157,7 +157,7 @@ fn set_checked(
         directory,
         tls,
         addresses,
-    } = certificates::take(ex, client, new, &names);
+    } = certificates::take(ex, client, new, &names)?;
     if let Some(install) = addresses {
         install();
     }

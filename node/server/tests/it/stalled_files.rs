@@ -107,3 +107,16 @@ fn changes_and_reports_do_not_wait_for_an_included_file() {
     assert!(client.ask("HOLDFAST REPORT").contains("stale_passwords"));
     client.ok("SET key value");
 }
+
+#[test]
+fn a_transaction_loads_no_certificates_that_were_not_prepared() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    client.ok("MULTI");
+    client.run("CONFIG SET tls-replication yes tls-cert-file missing");
+    client.run("CONFIG SET tls-key-file other");
+    let reply = crate::harness::client::words(&client.run("EXEC"));
+    assert!(reply.contains("depends on another CONFIG SET"), "{reply}");
+}
