@@ -140,15 +140,19 @@ fn load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     change_settings(ex, id, Verb::LoadUsers, argv);
 }
 
+pub(super) fn compose_acl_file(ex: &Executor) -> Write {
+    Write {
+        text: ex.access.users.to_file(),
+        config: ex.core.config.clone(),
+        values: values_of(&ex.core.config, &ex.access.users),
+    }
+}
+
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if let Err(reason) = acl_file(&ex.core.config) {
         return ex.core.reply_error(id, &format!("ERR {reason}"));
     }
-    let write = Write {
-        text: ex.access.users.to_file(),
-        config: ex.core.config.clone(),
-        values: values_of(&ex.core.config, &ex.access.users),
-    };
+    let write = compose_acl_file(ex);
     if ex.core.is_executing_transaction() {
         // The transaction may load the file next.
         ex.shared_settings.io.contents.acl = Some(Ok(write.text.clone()));

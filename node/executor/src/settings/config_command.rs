@@ -257,7 +257,7 @@ fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 /// Returns the new text of the config file. If `all` is set, directives at their default value are
 /// written too.
-fn compose_file(ex: &mut Executor, all: bool) -> Result<Write, String> {
+pub(super) fn compose_file(ex: &mut Executor, all: bool) -> Result<Write, String> {
     let old = ex.shared_settings.io.contents.main(&ex.core)?;
     let before = ex.shared_settings.read_files(&ex.core);
     let (config, users) = credentials_to_write(ex, &old, before.as_ref());

@@ -10,6 +10,7 @@
 
 use super::apply::{merge_settings, publish_settings, replicated_directive};
 use super::config_command::set_directives;
+use super::file_io::Target;
 use super::late_logins::{close_late_logins, now_ms};
 use super::{
     Entry, Map, Order, Parts, Received, SharedSettings, Subject, UserChange, merged, user_key,
@@ -30,6 +31,8 @@ pub(super) struct Draft {
     /// The changed keys, with the former values of directives.
     before: Values,
     users: Overlay,
+    /// The files that have been written with these changes.
+    written: BTreeSet<Target>,
     clients: BTreeSet<ConnId>,
     /// The clients that have removed their own access, and are closed after their replies.
     leaving: BTreeSet<ConnId>,
@@ -45,6 +48,8 @@ pub(super) struct Drafts {
     merging: BTreeSet<ConnId>,
     /// The clients whose changes were undone.
     undone: BTreeSet<ConnId>,
+    /// The files that have undone changes, and must be written again.
+    pub outdated: BTreeSet<Target>,
 }
 
 impl Drafts {
@@ -63,6 +68,13 @@ impl Drafts {
 
     pub fn is_open(&self) -> bool {
         self.open.is_some()
+    }
+
+    /// Notes that a file is being written with the changes so far.
+    pub fn add_file(&mut self, target: Target) {
+        if let Some(draft) = self.open.as_mut().or(self.proposed.as_mut()) {
+            draft.written.insert(target);
+        }
     }
 
     /// Notes that a client's reply depends on the changes so far.
@@ -228,6 +240,7 @@ pub(super) fn undo(ex: &mut Executor) {
     let drafts = &mut ex.shared_settings.drafts;
     for draft in drafts.open.take().into_iter().chain(drafts.proposed.take()) {
         ex.shared_settings.drafts.undone.extend(draft.clients);
+        ex.shared_settings.drafts.outdated.extend(draft.written);
         let all = ex.access.users.supersede(draft.users);
         for (key, value) in draft.before {
             if let Subject::User(name) = Subject::of(&key) {

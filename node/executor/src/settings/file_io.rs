@@ -229,6 +229,7 @@ pub(crate) fn collect_file_results(ex: &mut Executor) {
     for result in results {
         result(ex);
     }
+    file_waits::rewrite_outdated(ex);
     file_waits::release_replies(ex);
 }
 

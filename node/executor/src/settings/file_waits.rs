@@ -6,9 +6,10 @@
 //! - A command that writes a file replies with a placeholder. The whole reply is then
 //!   [set aside](super::transactions) until the result of the write can replace it.
 
+use super::acl_command::compose_acl_file;
 use super::certificates::{self, Certificates};
 use super::changes::finish_change;
-use super::config_command::rewrite_error;
+use super::config_command::{compose_file, rewrite_error};
 use super::file_io::{self, Reads, Target, Write, Written};
 use crate::connection::deferred_transaction::SavedOn;
 use crate::connection::{ConnId, Wait};
@@ -103,16 +104,43 @@ fn has_read(ex: &mut Executor, id: ConnId, reads: Reads) -> bool {
     batch <= io.finished
 }
 
-/// Writes a file for the current command, and replies with the result.
-pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, write: Write) {
+/// Returns a function that adds a write to a batch.
+fn writing(
+    ex: &Executor,
+    target: Target,
+    write: Write,
+) -> impl FnOnce(&mut file_io::Batch) + use<> {
     let reads = match target {
         Target::Acl => Reads::default(),
         Target::Main => Reads::for_rewrite(ex),
     };
-    let add = |batch: &mut file_io::Batch| {
+    move |batch: &mut file_io::Batch| {
         batch.writes.insert(target, write);
         batch.reads.add(reads);
-    };
+    }
+}
+
+/// Removes undone changes from the files, from which a restart would restore them on this node.
+pub(super) fn rewrite_outdated(ex: &mut Executor) {
+    for target in std::mem::take(&mut ex.shared_settings.drafts.outdated) {
+        let write = match target {
+            Target::Acl => Ok(compose_acl_file(ex)),
+            Target::Main => compose_file(ex, false),
+        };
+        match write.map(|it| writing(ex, target, it)) {
+            Ok(add) => {
+                ex.shared_settings.drafts.add_file(target);
+                file_io::request(ex, add);
+            }
+            Err(reason) => tracing::warn!("The config file keeps an uncommitted change: {reason}"),
+        }
+    }
+}
+
+/// Writes a file for the current command, and replies with the result.
+pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, write: Write) {
+    ex.shared_settings.drafts.add_file(target);
+    let add = writing(ex, target, write);
     if !ex.core.host.has_file_threads() {
         let mut batch = file_io::Batch::default();
         add(&mut batch);

@@ -324,10 +324,10 @@ fn a_user_of_one_database_may_use_that_one() {
 
 /// A host with a single file.
 #[derive(Clone, Default)]
-struct OneFile(Arc<Mutex<Option<Vec<u8>>>>);
+pub(super) struct OneFile(Arc<Mutex<Option<Vec<u8>>>>);
 
 impl OneFile {
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

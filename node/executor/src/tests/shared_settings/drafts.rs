@@ -202,3 +202,25 @@ fn a_command_that_switches_replication_follows_its_new_value() {
         assert_eq!(feed.take_changes().len(), waiting);
     }
 }
+
+#[test]
+fn an_undone_draft_is_removed_from_the_files() {
+    let (mut server, file) = (Server::new(), crate::tests::access::OneFile::default());
+    let (feed, client) = (attach(&mut server.nodes[0].t), server.connect(0));
+    let t = &mut server.nodes[0].t;
+    receive(t, 2, "");
+    t.ex.core
+        .config
+        .force("aclfile", "users.acl")
+        .expect("a directive");
+    t.ex.core.host = Box::new(file.clone());
+    let has_bob = || String::from_utf8_lossy(file.lock().as_ref().expect("a file")).contains("bob");
+    server.ask(client, "MULTI\nACL SETUSER bob\nACL SAVE\nEXEC\n");
+    let t = &mut server.nodes[0].t;
+    fetch(t, &feed);
+    assert!(has_bob());
+    ProposeDraft().execute(&mut t.ex).expect("a draft");
+    ConcludeDraft(false).execute(&mut t.ex);
+    t.pass(1000);
+    assert!(!has_bob());
+}
