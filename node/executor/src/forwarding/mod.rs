@@ -86,11 +86,13 @@ pub(crate) use claims::{await_claims, claim_keys, has_backlog, may_delay};
 pub(crate) use dispatch::{
     end_forwarded_client, end_forwarded_clients, forward, forward_in_cluster,
 };
+pub(crate) use outcomes::SUSPECTED;
 pub(crate) use preludes::apply_prelude;
 pub(crate) use proxy::dispatch::has_proxy_started;
 pub(crate) use receive::{expire_forwarded, on_forwarding, process_loopback, send_over_links};
 pub(crate) use replica_reads::{admit_read, await_round, returns_to_primary, serve_replica_reads};
 pub(crate) use split::parts::split_by_slot;
+pub(crate) use subrequests::INTERRUPTED;
 pub(crate) use watches::send_watch_marks;
 
 pub use crate::connection::forwarded_client::LinkId;

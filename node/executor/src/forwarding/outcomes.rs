@@ -38,7 +38,8 @@ const NO_PRIMARY: &[u8] =
     b"-LOADING No primary answers at present. The command was not executed\r\n";
 
 /// The reply to a command that may be what makes primaries fail. Client libraries do not retry it.
-const SUSPECTED: &[u8] = b"-ERR The primary failed repeatedly while this command was in flight. \
+pub(crate) const SUSPECTED: &[u8] =
+    b"-ERR The primary failed repeatedly while this command was in flight. \
     The command had no effect, and is not repeated because it may be the cause\r\n";
 
 /// The reply to the commands ahead of such a command in its pipeline.

@@ -29,6 +29,8 @@ const ANSWER_COPIES: usize = 3;
 
 const TOO_MUCH: &str = "OOM The replies from the shards exceed 1 GiB on this node";
 const UNREACHABLE: &str = "cannot be reached";
+/// The reason for the questions that had been sent when their link was lost.
+pub(crate) const INTERRUPTED: &str = "cannot be reached any longer";
 const REFUSES: &str =
     "rejected this node: check 'primaryauth' and 'primaryuser', or it runs an older version";
 
@@ -231,7 +233,11 @@ impl Forwarding {
             return;
         };
         let why = if has_refused { REFUSES } else { UNREACHABLE };
-        *state = LinkState::Barred(redial_at_ms(has_refused, now_ms), why);
+        let barred = LinkState::Barred(redial_at_ms(has_refused, now_ms), why);
+        let why = match std::mem::replace(state, barred) {
+            LinkState::Open(_) if !has_refused => INTERRUPTED,
+            _ => why,
+        };
         let asking = &mut self.asking;
         let lost = (asking.asked).extract_if(.., |_, it| LinkId::Dialled(it.link) == link);
         (asking.answers).extend(lost.map(|(_, it)| (it.asker, Answer::Lost(why))));

@@ -4,6 +4,7 @@
 
 pub(crate) mod dispatch;
 mod layout;
+mod strikes;
 
 use crate::connection::forwarded_client::Session;
 use crate::connection::{ConnId, State};
@@ -16,6 +17,7 @@ use holdfast_ids::NodeId;
 use holdfast_resp::ReplyWriter;
 use layout::{Layout, is_primary};
 use std::collections::{BTreeMap, BTreeSet};
+use strikes::Strikes;
 
 /// Retry delay for search definitions that have not reached all shards.
 const SHARE_AGAIN_MS: u64 = 1000;
@@ -31,6 +33,7 @@ struct Running {
     reads_replicas: bool,
     sessions: Vec<Session>,
     answers: Vec<Answer>,
+    strikes: Strikes,
     /// When to advance this fan-out even if no further answer has arrived, on the monotonic clock.
     due_ms: u64,
 }
@@ -89,6 +92,7 @@ impl FanOuts {
             reads_replicas,
             sessions: Vec::new(),
             answers: Vec::new(),
+            strikes: Strikes::default(),
             due_ms: 0,
         };
         self.running.insert(self.begun, running);
@@ -175,7 +179,10 @@ impl FanOuts {
                 );
             }
             if let Some(running) = self.running.get_mut(&number) {
-                running.answers[at] = answer;
+                running.answers[at] = match running.fan_out.has_written() {
+                    true => answer,
+                    false => running.strikes.judge(at, answer),
+                };
                 running.reschedule(&mut self.due, number, 0);
             }
         }
@@ -241,6 +248,10 @@ impl FanOuts {
             };
             match (running.fan_out).advance(&mut core.engine, &mut call, progress) {
                 Next::Ask(questions) => {
+                    let nodes = questions.iter().map(|it| it.to);
+                    running
+                        .strikes
+                        .on_asked(nodes, self.layout.shards(&routing));
                     running.ask(forwarding, number, questions, routing.me, now_ms)
                 }
                 Next::Wait(until_ms) => {
