@@ -179,10 +179,8 @@ impl FanOuts {
                 );
             }
             if let Some(running) = self.running.get_mut(&number) {
-                running.answers[at] = match running.fan_out.has_written() {
-                    true => answer,
-                    false => running.strikes.judge(at, answer),
-                };
+                running.strikes.on_answer(at, &answer);
+                running.answers[at] = answer;
                 running.reschedule(&mut self.due, number, 0);
             }
         }
@@ -249,9 +247,10 @@ impl FanOuts {
             match (running.fan_out).advance(&mut core.engine, &mut call, progress) {
                 Next::Ask(questions) => {
                     let nodes = questions.iter().map(|it| it.to);
-                    running
-                        .strikes
-                        .on_asked(nodes, self.layout.shards(&routing));
+                    let is_admitted = running.strikes.admits(nodes, self.layout.shards(&routing));
+                    if !is_admitted && !running.fan_out.has_written() {
+                        return Some(crate::forwarding::SUSPECTED.into());
+                    }
                     running.ask(forwarding, number, questions, routing.me, now_ms)
                 }
                 Next::Wait(until_ms) => {
@@ -289,6 +288,7 @@ impl Running {
             let asked = forwarding.ask((number, at), question, &self.choices, (me, now_ms));
             self.sessions.extend(asked.ok());
             (self.answers).push(asked.map_or_else(Answer::Lost, |_| Answer::Awaited));
+            self.strikes.on_answer(at, &self.answers[at]);
         }
     }
 }
