@@ -297,7 +297,7 @@ fn set_and_record_directives(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
     let values = Vec::from_iter(
         names
             .into_iter()
-            .map(|name| (name, ex.core.config.get(name).into())),
+            .map(|name| (name, ex.core.config.get(name).as_bytes().to_vec())),
     );
     config::set_for_client(ex, id, argv)?;
     for (name, old) in values {
@@ -310,6 +310,9 @@ fn set_and_record_directives(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
                 commands: ex.shared_settings.commands_of(b"default"),
             };
             record_user(ex, b"default", change);
+            if crate::acl::replicates_settings(ex) {
+                ex.shared_settings.drafts.keep_password(&old);
+            }
         } else {
             let value = Some(ex.core.config.get(name).into());
             record_setting(ex, name.into(), Some(old), Entry::unversioned(value));

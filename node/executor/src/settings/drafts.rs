@@ -31,6 +31,8 @@ pub(super) struct Draft {
     /// The changed keys, with the former values of directives.
     before: Values,
     users: Overlay,
+    /// The former value of `requirepass`, which the map has only as the default user's hash.
+    password: Option<String>,
     /// The files that have been written with these changes.
     written: BTreeSet<Target>,
     clients: BTreeSet<ConnId>,
@@ -68,6 +70,13 @@ impl Drafts {
 
     pub fn is_open(&self) -> bool {
         self.open.is_some()
+    }
+
+    /// Notes the value that `requirepass` had before the change that has just been recorded.
+    pub fn keep_password(&mut self, old: &[u8]) {
+        if let Some(draft) = &mut self.open {
+            (draft.password).get_or_insert_with(|| String::from_utf8_lossy(old).into());
+        }
     }
 
     /// Notes that a file is being written with the changes so far.
@@ -241,6 +250,9 @@ pub(super) fn undo(ex: &mut Executor) {
     for draft in drafts.open.take().into_iter().chain(drafts.proposed.take()) {
         ex.shared_settings.drafts.undone.extend(draft.clients);
         ex.shared_settings.drafts.outdated.extend(draft.written);
+        if let Some(password) = draft.password {
+            super::passwords::replace_password(ex, "requirepass", password);
+        }
         let all = ex.access.users.supersede(draft.users);
         for (key, value) in draft.before {
             if let Subject::User(name) = Subject::of(&key) {

@@ -229,7 +229,10 @@ pub(crate) fn collect_file_results(ex: &mut Executor) {
     for result in results {
         result(ex);
     }
-    file_waits::rewrite_outdated(ex);
+    // The new text depends on the result of the write that it corrects.
+    if ex.shared_settings.io.started == ex.shared_settings.io.finished {
+        file_waits::rewrite_outdated(ex);
+    }
     file_waits::release_replies(ex);
 }
 

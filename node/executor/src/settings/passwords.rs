@@ -154,11 +154,17 @@ pub(super) fn adopt_passwords(ex: &mut Executor) {
         let mut known = (files.iter().map(|it| it.get(name))).chain(seen.map(String::as_str));
         let current = known.find(|it| is_retired && ex.access.enforces(user, it));
         if let Some(new) = current.map(String::from) {
-            (ex.reporting.saved_values.entry(name)).or_insert_with(|| old.into());
-            ex.core.config.note(name, new.clone());
-            ex.core.control.send(ToControl::Config(vec![(name, new)]));
+            replace_password(ex, name, new);
         }
     }
+}
+
+/// Sets a password directive without changing any user.
+pub(super) fn replace_password(ex: &mut Executor, name: &'static str, new: String) {
+    let old = ex.core.config.get(name);
+    (ex.reporting.saved_values.entry(name)).or_insert_with(|| old.into());
+    ex.core.config.note(name, new.clone());
+    ex.core.control.send(ToControl::Config(vec![(name, new)]));
 }
 
 /// Returns whether this cluster node has no login for the client ports of the others, which slot

@@ -215,7 +215,10 @@ fn an_undone_draft_is_removed_from_the_files() {
         .expect("a directive");
     t.ex.core.host = Box::new(file.clone());
     let has_bob = || String::from_utf8_lossy(file.lock().as_ref().expect("a file")).contains("bob");
-    server.ask(client, "MULTI\nACL SETUSER bob\nACL SAVE\nEXEC\n");
+    server.ask(
+        client,
+        "MULTI\nACL SETUSER bob\nCONFIG SET requirepass new\nACL SAVE\nEXEC\n",
+    );
     let t = &mut server.nodes[0].t;
     fetch(t, &feed);
     assert!(has_bob());
@@ -223,4 +226,5 @@ fn an_undone_draft_is_removed_from_the_files() {
     ConcludeDraft(false).execute(&mut t.ex);
     t.pass(1000);
     assert!(!has_bob());
+    assert_eq!(t.ex.core.config.get("requirepass"), "");
 }
