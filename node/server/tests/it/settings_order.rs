@@ -257,6 +257,14 @@ fn finalization_converts_the_merged_map() {
     }
     cluster.start_all();
     cluster.wait_healthy();
+    // The packet with the name also says that the node is upgraded.
+    check(
+        &cluster,
+        &[b],
+        "CONFIG SET cluster-announce-hostname upgraded",
+        "OK",
+    );
+    wait(&mut cluster, &[a, c], "CLUSTER NODES", "upgraded");
     cluster.kill(b);
     wait(&mut cluster, &[a], "HOLDFAST FINALIZE", "not converted");
     wait_for_status(&mut cluster, a, "not converted");
