@@ -1,8 +1,8 @@
 //! Keeps a query that crashes or hangs a node from being repeated on each of its successors.
 //!
-//! A question that was sent and never answered is a strike against its shard. The first proves
-//! nothing, because an ordinary failover looks the same. The query fails if a second node of the
-//! shard has one, or at the shard's third.
+//! A question that a primary never answers is a strike against its shard. The first proves nothing,
+//! because an ordinary failover looks the same. The query fails at a second primary's strike, or at
+//! the third. Replicas are asked only once and given up on early, so they do not count.
 
 use crate::forwarding::INTERRUPTED;
 use holdfast_engine::fanout::{Answer, Shard};
@@ -23,12 +23,8 @@ pub(super) struct Strikes {
 impl Strikes {
     /// Replaces the current questions with new ones to `nodes`. Returns whether they may be sent.
     pub fn admits(&mut self, nodes: impl Iterator<Item = NodeId>, shards: &[Shard]) -> bool {
-        let mut slots = BTreeMap::new();
-        for shard in shards {
-            let first = shard.slots.iter().next();
-            let members = shard.replicas.iter().chain([&shard.primary]);
-            slots.extend(members.map(|it| (*it, first)));
-        }
+        let slots =
+            BTreeMap::from_iter(shards.iter().map(|it| (it.primary, it.slots.iter().next())));
         let next = nodes.map(|it| Some(((*slots.get(&it)?)?, it))).collect();
         let unanswered = std::mem::replace(&mut self.asked, next);
         unanswered.into_iter().flatten().all(|(slot, node)| {
@@ -52,23 +48,22 @@ mod tests {
 
     #[test]
     fn only_repeated_failures_of_one_shard_end_a_query() {
-        let shards = [0, 2].map(|n| {
-            let mut slots = SlotSet::new();
-            slots.insert(u16::from(n));
-            Shard {
-                primary: NodeId([n; 20]),
-                replicas: vec![NodeId([n + 1; 20])],
+        // Nodes 0 and 1 take turns as the primary of one shard. Node 9 is never a primary.
+        let shards = |node: u8| {
+            [Shard {
+                primary: NodeId([node % 9; 20]),
+                replicas: vec![NodeId([9; 20])],
                 address: String::new(),
-                slots,
-            }
-        });
+                slots: SlotSet::from_ranges([(u16::from(node == 2), 1)]),
+            }]
+        };
         let may_repeat = |attempts: &[(u8, &Answer)]| {
             let mut strikes = Strikes::default();
             for (node, answer) in attempts {
-                assert!(strikes.admits([NodeId([*node; 20])].into_iter(), &shards));
+                assert!(strikes.admits([NodeId([*node; 20])].into_iter(), &shards(*node)));
                 strikes.on_answer(0, answer);
             }
-            strikes.admits(std::iter::empty(), &shards)
+            strikes.admits(std::iter::empty(), &[])
         };
         let (crash, hang) = (&Answer::Lost(INTERRUPTED), &Answer::Awaited);
         assert!(may_repeat(&[
@@ -76,6 +71,7 @@ mod tests {
             (2, hang),
             (1, &Answer::Lost("is down"))
         ]));
+        assert!(may_repeat(&[(9, hang), (0, crash)]));
         assert!(!may_repeat(&[(0, crash), (1, crash)]));
         assert!(!may_repeat(&[(0, hang), (1, hang)]));
         assert!(!may_repeat(&[(0, crash); 3]));
