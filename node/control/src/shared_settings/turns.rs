@@ -109,7 +109,7 @@ impl Replicator {
             }
             for node in candidates.into_iter().filter(|node| asked.insert(*node)) {
                 let (request, answered) = (self.clone().turn_at(node), answered.clone());
-                // A turn that nobody receives is dropped.
+                // A turn without a receiver is dropped.
                 spawn(timeout(left, async move {
                     answered.send((node, request.await)).is_ok()
                 }));

@@ -162,7 +162,7 @@ impl Executor {
         })
     }
 
-    /// Returns whether this shard has passed on slot 0, but may still have the only copy of a change.
+    /// Returns whether this shard has given up slot 0, but may still have the only copy of a change.
     /// A fence does not end that, because the successor may fail before its commit.
     pub(crate) fn awaits_settings_takeover(&self) -> bool {
         let replica = self.core.shard.journal.quorum().map(|it| it.replica());
