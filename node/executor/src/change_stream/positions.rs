@@ -23,10 +23,19 @@ pub(crate) struct Positions(BTreeMap<ConnId, (Position, u64)>);
 
 impl Positions {
     /// Records that a reader requests the changes after `position`.
-    pub(super) fn on_request(&mut self, id: ConnId, position: Position, now_ms: u64) {
-        // A reader may use another connection for each call.
+    pub(super) fn on_request(
+        &mut self,
+        id: ConnId,
+        position: Position,
+        now_ms: u64,
+        is_connected: impl Fn(ConnId) -> bool,
+    ) {
+        // A reader may have reconnected. An open connection may belong to another reader, because
+        // all that have caught up share one position.
         if self.0.get(&id).is_none_or(|it| it.0 != position) {
-            self.0.extract_if(.., |_, it| it.0 == position).next();
+            self.0
+                .extract_if(.., |other, it| it.0 == position && !is_connected(*other))
+                .next();
         }
         self.on_reached(id, position, now_ms);
     }
@@ -90,10 +99,9 @@ mod tests {
         let at = |index| Position::from_stream_id(ShardId([1; 20]), (index, 0));
         let mut positions = Positions::default();
         positions.on_reached(idle, at(1), 0);
-        positions.on_reached(first, at(1), 0);
-        positions.on_request(first, at(1), 0);
+        positions.on_request(first, at(1), 0, |id| id == idle);
         positions.on_reached(first, at(2), 0);
-        positions.on_request(second, at(2), 0);
+        positions.on_request(second, at(2), 0, |id| id == idle);
         positions.on_reached(second, at(3), 0);
         let recent = |now_ms| Vec::from_iter(positions.recent(now_ms, |id| id == idle));
         assert_eq!(recent(0), [at(1), at(3)]);

@@ -154,7 +154,8 @@ fn begin_change_read(
     };
     let readers = &mut ex.blocked.readers;
     if let Start::At(position) = start {
-        (readers.positions).on_request(id, position, ex.core.now.mono_ms());
+        let is_connected = |id| ex.core.conns.get(id).is_some();
+        (readers.positions).on_request(id, position, ex.core.now.mono_ms(), is_connected);
     }
     if let Start::At(position) = start
         && let Some(cursor) = readers.kept.take(position, rights)
