@@ -56,6 +56,7 @@ use crate::core::reader_memory::ReaderMemory;
 use crate::durability::group_commit::GroupCommit;
 use crate::durability::large_writes::LargeWrites;
 use crate::durability::repair::Repair;
+use crate::durability::slices::Slices;
 use crate::durability::snapshot::Snapshots;
 use crate::event_loop::cron::Cron;
 use crate::forwarding::links::Forwarding;
@@ -118,6 +119,7 @@ pub struct Executor {
     pub(crate) shutdown: Option<Pending>,
     /// Controls how long effects are batched before they are logged.
     pub(crate) group_commit: GroupCommit,
+    pub(crate) apply_slices: Slices,
     /// Accounting of client memory usage.
     pub(crate) client_memory: ClientMemory,
     pub(crate) overload: Overload,

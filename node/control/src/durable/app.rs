@@ -35,8 +35,7 @@ use std::time::Duration;
 use tokio::sync::{MutexGuard, Notify, oneshot};
 use tracing::{error, info, warn};
 
-/// Approximate maximum size of a batch of entries. The executor does nothing else while it applies
-/// one.
+/// Approximate maximum size of a batch of entries. A follower applies a slow one in slices.
 pub(super) const APPLY_BYTES: usize = 256 * 1024;
 /// The same at startup, when no data is served yet. The executor is idle between two batches.
 const REPLAY_BYTES: usize = 4 * APPLY_BYTES;
@@ -234,7 +233,7 @@ impl Shard {
         self.take_turn().await.map(drop)
     }
 
-    /// Sends a batch to the executor, which applies it before any later request.
+    /// Sends a batch to the executor, which applies its first slice before any later request.
     async fn hand_over(
         &self,
         batch: VecDeque<Committed>,
@@ -266,7 +265,7 @@ impl Shard {
     }
 
     /// Waits until a batch is applied and handles its result. Returns the entries that remain to be
-    /// applied after a rebuild of the state, or after a slice of the replay.
+    /// applied after a rebuild of the state, or after a slice.
     async fn conclude(
         &self,
         outcome: oneshot::Receiver<Outcome>,

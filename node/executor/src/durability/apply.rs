@@ -13,12 +13,35 @@ use crate::persistence::pressure::{holds_all_writes, holds_log};
 use crate::{blocking, forwarding, migration, persistence, replication};
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::ShardRole;
+use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::{Committed, Leadership};
 use holdfast_shard::apply;
 use holdfast_shard::apply::{Effect, Fault};
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::Applied;
 use std::collections::VecDeque;
+
+/// How much of a batch is applied at once.
+#[derive(Clone, Copy)]
+enum Portion {
+    All,
+    Slice { length_ns: u64 },
+    ReplaySlice,
+}
+
+impl Portion {
+    fn ends_after(self, entries: usize, took_ns: impl Fn() -> u64) -> bool {
+        const REPLAY_SLICE_NS: u64 = 5_000_000;
+        match self {
+            Portion::All => false,
+            // In the simulator, entries take no time.
+            Portion::Slice { length_ns } => {
+                took_ns() >= length_ns || entries >= varied(usize::MAX, 1)
+            }
+            Portion::ReplaySlice => took_ns() >= REPLAY_SLICE_NS,
+        }
+    }
+}
 
 impl Executor {
     /// Handles a new role or term reported by Raft.
@@ -171,7 +194,7 @@ pub(crate) fn end_script_of_replica(ex: &mut Executor, leadership: Leadership) -
     serves && replica(ex).is_some_and(|r| *r.leadership() == leadership)
 }
 
-/// Applies committed entries in order.
+/// Applies committed entries in order. A follower may return some of them in the result.
 pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -> AppliedBatch {
     let follows = |it: &Leadership| {
         matches!(
@@ -182,7 +205,10 @@ pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -
             }
         )
     };
-    if holds_all_writes(&ex.core) && replica(ex).is_some_and(|it| follows(it.leadership())) {
+    if !replica(ex).is_some_and(|it| follows(it.leadership())) {
+        return apply_portion(ex, entries, Portion::All);
+    }
+    if holds_all_writes(&ex.core) {
         ex.huge_values.await_one(&ex.core);
         return AppliedBatch {
             rest: entries,
@@ -190,26 +216,27 @@ pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -
             ..AppliedBatch::default()
         };
     }
-    apply_until(ex, entries, None)
+    let length_ns = ex.apply_slices.length_ns(ex.core.host.thread_cpu_us());
+    let batch = apply_portion(ex, entries, Portion::Slice { length_ns });
+    ex.apply_slices.on_end(ex.core.host.thread_cpu_us());
+    batch
 }
 
 /// Applies entries for one slice of the replay at startup, and returns the rest in the result. A
 /// small entry can take long to apply, and clients wait to be redirected in the meantime.
 pub(crate) fn replay_slice(ex: &mut Executor, entries: VecDeque<Committed>) -> AppliedBatch {
-    const SLICE_NS: u64 = 5_000_000;
-    let end_ns = ex.core.observer.now_ns() + SLICE_NS;
-    apply_until(ex, entries, Some(end_ns))
+    apply_portion(ex, entries, Portion::ReplaySlice)
 }
 
-fn apply_until(
+fn apply_portion(
     ex: &mut Executor,
     mut entries: VecDeque<Committed>,
-    end_ns: Option<u64>,
+    portion: Portion,
 ) -> AppliedBatch {
     let mut batch = AppliedBatch::default();
     let now_ms = ex.core.now.unix_ms();
     let (mut has_committed, mut parts) = (false, Vec::new());
-    let began_ns = ex.core.observer.now_ns();
+    let (began_ns, count) = (ex.core.observer.now_ns(), entries.len());
     while let Some(entry) = entries.front().filter(|_| !batch.has_diverged) {
         if replica(ex).is_some_and(|replica| replica.is_succeeded_by(entry)) {
             // This entry comes from a newer leader, so step down now instead of waiting for the
@@ -224,7 +251,7 @@ fn apply_until(
         };
         let mut state = ApplyState::default();
         // The replay at startup must not publish old events again.
-        if end_ns.is_none() {
+        if !matches!(portion, Portion::ReplaySlice) {
             state.fx.set_wanted_events(ex.core.fx.wanted_events());
         }
         state.fx.set_track_ready(waits);
@@ -274,11 +301,12 @@ fn apply_until(
         for (db, key) in state.fx.take_ready().iter() {
             ex.core.fx.signal_ready(db, key);
         }
-        if end_ns.is_some_and(|end_ns| ex.core.observer.now_ns() >= end_ns) {
+        let took_ns = || ex.core.observer.now_ns().saturating_sub(began_ns);
+        if portion.ends_after(count - entries.len(), took_ns) {
             break;
         }
     }
-    if batch.has_diverged || end_ns.is_some() {
+    if batch.has_diverged || !matches!(portion, Portion::All) {
         batch.rest = entries;
     }
     batch.is_disk_behind = holds_log(&ex.core);

@@ -14,7 +14,7 @@ pub struct AppliedBatch {
     pub records: Vec<AppliedRecord>,
     /// Whether memory must be repaired or reloaded before more entries are applied.
     pub has_diverged: bool,
-    /// The entries left unapplied for that reason.
+    /// The entries left unapplied, which the caller must send again.
     pub rest: VecDeque<Committed>,
     /// Whether the next entries should wait for the disk of a snapshot.
     pub is_disk_behind: bool,

@@ -4,6 +4,7 @@
 //! - [`group_commit`]: decides when writes become an entry.
 //! - [`large_writes`]: writes whose arguments are logged before they execute.
 //! - `apply`: applies committed entries, and handles changes of leadership.
+//! - `slices`: limits how long a follower applies entries at a time.
 //! - `commit`: releases the replies that waited for an entry, or fails them.
 //! - [`snapshot`]: incremental snapshots.
 //! - `replay_cost`: decides when the log has become too slow to replay.
@@ -24,6 +25,7 @@ pub mod readers;
 pub mod repair;
 mod replay_cost;
 pub(crate) mod requests;
+pub(crate) mod slices;
 pub mod snapshot;
 
 pub(crate) use apply::{

@@ -9,6 +9,7 @@ use crate::core::control::{ControlOut, ToControl};
 use crate::core::host::{Host, Now};
 use crate::core::reader_memory::ReaderMemory;
 use crate::durability::group_commit::GroupCommit;
+use crate::durability::slices::Slices;
 use crate::event_loop::cron::Cron;
 use crate::executor::Executor;
 use crate::forwarding::links::Forwarding;
@@ -80,6 +81,7 @@ impl Executor {
             migrate: Default::default(),
             shutdown: None,
             group_commit: GroupCommit::default(),
+            apply_slices: Slices::default(),
             client_memory: ClientMemory::default(),
             overload: Default::default(),
             kept_messages: VecDeque::new(),

@@ -3,6 +3,7 @@
 
 mod access;
 mod append_only;
+mod apply_slices;
 mod as_valkey;
 mod caching;
 mod cluster_forwarding;
