@@ -61,6 +61,7 @@ impl Executor {
         if self.core.control.is_congested()
             || self.memory.evicts_more()
             || self.migrate.throttles()
+            || self.migrate.is_resting()
             || self.indexing.graphs.is_active()
         {
             at = at.min(self.core.now.mono_ms() + 1);

@@ -3,6 +3,7 @@
 
 use super::exec::{ExecEvent, ExecMigrations, message};
 use super::plain::moves_plainly;
+use super::rests::Rests;
 use super::stream::{KeyForm, Target, command_len, library_in, offer_in};
 use crate::connection::{Close, ConnId, Wait};
 use crate::core::Core;
@@ -64,6 +65,7 @@ pub(crate) struct Import {
     /// Monotonic time of the last progress report to the control thread.
     reported_ms: u64,
     window: Window,
+    rests: Rests,
     /// Whether the link is stalled until the next turn, or until more of its data is committed.
     waits: bool,
     /// The number of arguments executed in this turn.
@@ -124,8 +126,11 @@ impl Window {
 }
 
 impl Import {
-    /// Whether the window is full, so that execution must wait for a commit.
+    /// Whether execution must wait for the end of a rest or, with a full window, for a commit.
     fn is_ahead(&self, core: &Core) -> bool {
+        if self.is_bulk && self.rests.is_resting() {
+            return true;
+        }
         let limit = match self.is_bulk {
             true => self.window.bulk_bytes(core.now.mono_ms()),
             false => self.window.bytes,
@@ -193,6 +198,12 @@ impl ExecMigrations {
     /// entry in one step.
     pub(crate) fn fills_entry(&self) -> bool {
         self.moved_words >= SLICE_WORDS
+    }
+
+    /// Returns whether the executor must poll for the end of an import's rest.
+    #[inline]
+    pub(crate) fn is_resting(&self) -> bool {
+        !self.imports.is_empty() && self.imports.values().any(|it| it.rests.is_resting())
     }
 
     /// Returns whether an import link must wait, because it has had its turn or too much of its
@@ -274,6 +285,7 @@ impl ExecMigrations {
             let seen_ms = link.map_or(0, |c| c.activity.last_seen_ms());
             let is_coming = import.waits || seen_ms > import.reported_ms;
             import.turn_words = 0;
+            import.rests.end_turn(core.observer.now_ns());
             if import.waits && !import.is_ahead(core) {
                 // Enough data has committed for the link to continue. Clear the flag so that it is
                 // retried only once: if it has to wait again, that may be for another reason.
@@ -353,7 +365,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     // Imported keys cannot be evicted, so enforce the memory limits here. Otherwise all members
     // would run out of memory together.
     let bytes = argv.iter().map(|it| it.len()).sum();
-    let mut words = argv.len();
+    let (mut words, mut took_ns) = (argv.len(), 0);
     let result = if ex.upstream.is_being_replaced() {
         // The replica that is taking over has been given the final offset, so the replication
         // stream must not grow.
@@ -368,7 +380,8 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     } else if memory::headroom::admits_import(&ex.core, bytes) {
         let (before, began_ns) = (ex.core.fx.len(), ex.core.observer.now_ns());
         let result = execute_import(ex, conn, argv);
-        words = words.max((ex.core.observer.now_ns().saturating_sub(began_ns) / 1000) as usize);
+        took_ns = ex.core.observer.now_ns().saturating_sub(began_ns);
+        words = words.max((took_ns / 1000) as usize);
         ex.migrate.moved_bytes += ex.core.fx.len() - before;
         ex.migrate.moved_words += words;
         result
@@ -389,6 +402,9 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     let len = command_len(argv);
     import.executed += len;
     import.turn_words += words;
+    if argv.len() >= BULK_WORDS {
+        import.rests.add_work(took_ns);
+    }
     ex.core.stats.slots_in += len;
 }
 

@@ -20,6 +20,7 @@ pub mod migrate_keys;
 mod pauses;
 pub mod plain;
 pub(crate) mod requests;
+mod rests;
 pub mod slots;
 pub mod stream;
 mod throttle;
