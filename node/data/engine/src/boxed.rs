@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
-pub use crate::boxed_value::{BoxedValue, SaveItems};
+pub use crate::boxed_value::{BoxedValue, EmitCommand, SaveItems};
 use crate::call::Call;
 use crate::engine::Engine;
 use crate::spec::Command;
@@ -35,6 +35,10 @@ pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static 
     /// Whether values refer to other keys by name, so that renaming one key can modify another.
     const LINKS_KEYS: bool = false;
 
+    /// Whether `clone` is quick, because the copies share their parts until these change. Writes to
+    /// a large value then continue while a snapshot saves such a copy.
+    const SHARES_PARTS: bool = false;
+
     /// Returns whether this value refers to another key. A command that adds the first such
     /// reference to a stored value must call [`Engine::note_link`].
     fn has_links(&self) -> bool {
@@ -52,6 +56,17 @@ pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static 
     /// The value does not change between calls. Clients are served between parts, so each part
     /// should take only tens of microseconds.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;
+
+    /// Returns whether [`rebuild`](Self::rebuild) reproduces this value exactly.
+    fn can_rebuild(&self) -> bool {
+        false
+    }
+
+    /// Like [`save`](Self::save), but emits [short commands](crate::types::rebuild) that create the
+    /// value at a missing key.
+    fn rebuild(&self, _from: usize, _emit: EmitCommand<'_>) -> Option<usize> {
+        unreachable!("the value cannot be rebuilt")
+    }
 
     /// Deserializes a value from its items. The input is untrusted and may have been written by a
     /// Valkey or Redis module.
@@ -177,8 +192,20 @@ impl<T: BoxedType> BoxedValue for T {
         self.save(from, out)
     }
 
+    fn is_rebuildable(&self) -> bool {
+        self.can_rebuild()
+    }
+
+    fn rebuild_part(&self, from: usize, emit: EmitCommand<'_>) -> Option<usize> {
+        self.rebuild(from, emit)
+    }
+
     fn needs_redis8(&self) -> bool {
         self.has_redis8_state()
+    }
+
+    fn shares_parts(&self) -> bool {
+        T::SHARES_PARTS
     }
 
     fn links_keys(&self) -> bool {

@@ -479,13 +479,16 @@ impl Engine {
 
     /// Drops a large object on the background thread that frees large values, if there is one.
     pub fn free_elsewhere(&mut self, garbage: impl Send + 'static) {
-        let garbage = Discarded(Arc::new(Mutex::new(garbage)));
-        self.garbage.values.push(Value::Boxed(Box::new(garbage)));
+        self.garbage.values.push(discarded(garbage));
         self.garbage.has_more = true;
     }
 }
 
 /// Wraps an arbitrary object as a value, solely so that it can be queued for freeing.
+pub(crate) fn discarded(garbage: impl Send + 'static) -> Value {
+    Value::Boxed(Box::new(Discarded(Arc::new(Mutex::new(garbage)))))
+}
+
 #[derive(Clone)]
 struct Discarded(#[expect(dead_code, reason = "it is only dropped")] Arc<Mutex<dyn Send>>);
 

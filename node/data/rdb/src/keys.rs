@@ -24,13 +24,24 @@ pub struct KeyChunk(Draft);
 impl KeyChunk {
     /// Appends a key. `expire_at_ms` is its expiry as Unix time in milliseconds.
     pub fn push(&mut self, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
+        self.push_head(key, expire_at_ms, value);
+        encode::value(&mut self.0, value, RdbVersion::V80);
+    }
+
+    /// Appends one piece of a value. `from` is 0 at first, and then the result of the previous call
+    /// until that is `None`.
+    pub fn push_piece(&mut self, value: ValueRef<'_>, from: usize) -> Option<usize> {
+        encode::piece(&mut self.0, value, from, RdbVersion::V80)
+    }
+
+    /// Appends what precedes the first piece of a value.
+    pub fn push_head(&mut self, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         if let Some(at) = expire_at_ms {
             self.0.push(op::EXPIRETIME_MS);
             self.0.extend_from_slice(&at.to_le_bytes());
         }
         self.0.push(encode::kind_of(value, RdbVersion::V80));
         encode::string(&mut self.0, key);
-        encode::value(&mut self.0, value, RdbVersion::V80);
     }
 
     /// Returns the encoded keys.

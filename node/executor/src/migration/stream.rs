@@ -30,6 +30,7 @@
 //! Between durable shards, the stream ends with one `PING LIBRARY piece...` per function library.
 
 mod blocks;
+mod long_key;
 
 use super::exec::Flow;
 use crate::account::{Account, Buffer};
@@ -49,6 +50,7 @@ use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::{
     Limits, Memory, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, format_i64,
 };
+use long_key::{LONG_BYTES_MIN, LongKey};
 use std::any::Any;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -132,6 +134,11 @@ impl Inner {
     fn put(&mut self, db: u16, argv: &[&[u8]]) {
         self.end_chunk();
         self.ready.write(&self.account, db, argv);
+    }
+
+    fn put_encoded(&mut self, db: u16, command: Buffer) {
+        self.end_chunk();
+        self.ready.push(&self.account, db, command);
     }
 
     fn put_key(&mut self, db: u16, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
@@ -301,6 +308,10 @@ pub struct KeySink {
     form: KeyForm,
     codec: DumpCodec,
     flow: Arc<Flow>,
+    /// The key whose chunk is partly encoded.
+    long: Option<LongKey>,
+    /// Whether module values may be sent as commands that only Holdfast understands.
+    pub(super) rebuilds_modules: bool,
 }
 
 impl KeySink {
@@ -311,6 +322,8 @@ impl KeySink {
             form,
             codec: DumpCodec::default(),
             flow,
+            long: None,
+            rebuilds_modules: false,
         }
     }
 }
@@ -344,10 +357,11 @@ impl SnapshotSink for KeySink {
         expire_at_ms: Option<u64>,
         value: ValueRef<'_>,
     ) {
-        let mut from = 0;
+        let (interrupted, mut from) = (self.long.take(), 0);
         while let Some(next) = self.piece(db, slot, key, expire_at_ms, value, from) {
             from = next;
         }
+        self.long = interrupted;
     }
 
     fn piece(
@@ -359,22 +373,44 @@ impl SnapshotSink for KeySink {
         value: ValueRef<'_>,
         from: usize,
     ) -> Option<usize> {
-        let (mut inner, whole) = (self.stream.lock(), (key, expire_at_ms, value));
-        let mut next = None;
-        if from > 0 || rebuild::is_suitable(key, value) {
+        let inner = &mut *self.stream.lock();
+        let (whole, mut next) = ((key, expire_at_ms, value), None);
+        let mut long = self.long.take().filter(|_| from > 0);
+        let is_rebuilt = match from {
+            0 => {
+                rebuild::is_suitable(key, value)
+                    || self.rebuilds_modules && rebuild::is_suitable_module(key, value)
+            }
+            _ => long.is_none(),
+        };
+        if is_rebuilt {
             next = rebuild::step(whole, from, &self.codec, &mut |argv| {
                 if inner.admits(argv.iter().map(|it| it.len()).sum()) {
                     inner.put(db, argv);
                 }
             });
-        } else if inner.admits(value.full_bytes()) {
+        } else if from == 0 {
+            let bytes = value.full_bytes();
+            if !inner.admits(bytes) {
+                return None;
+            }
             match self.form {
+                KeyForm::Chunks if bytes >= LONG_BYTES_MIN => {
+                    long = Some(LongKey::new(&inner.account, bytes))
+                }
                 KeyForm::Chunks => inner.put_key(db, key, expire_at_ms, value),
                 KeyForm::Single => restore(&self.codec, whole, |argv| inner.put(db, argv)),
             }
         }
         if inner.lacks_key {
             return None;
+        }
+        if let Some(mut long) = long {
+            next = long.step(whole, from);
+            match next {
+                Some(_) => self.long = Some(long),
+                None => inner.put_encoded(db, long.finish()),
+            }
         }
         if next.is_none() {
             inner.end_key(db, slot, key);

@@ -20,6 +20,7 @@ const SAMPLE_BYTES: usize = 16;
 impl BoxedType for Series {
     const NAME: &'static str = "TSDB-TYPE";
     const VERSION: u16 = 8;
+    const SHARES_PARTS: bool = true;
     const LINKS_KEYS: bool = true;
 
     fn has_links(&self) -> bool {

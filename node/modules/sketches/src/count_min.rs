@@ -156,6 +156,7 @@ impl Content for CountMin {
 impl BoxedType for CountMin {
     const NAME: &'static str = "CMSk-TYPE";
     const VERSION: u16 = 0;
+    const SHARES_PARTS: bool = true;
 
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         if from == 0 {

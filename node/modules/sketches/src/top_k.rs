@@ -256,6 +256,7 @@ const PART: usize = 256;
 impl BoxedType for TopK {
     const NAME: &'static str = "TopK-TYPE";
     const VERSION: u16 = 0;
+    const SHARES_PARTS: bool = true;
 
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         let chunks = self.buckets.count();

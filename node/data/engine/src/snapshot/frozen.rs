@@ -8,6 +8,9 @@
 //! Otherwise the collection is not frozen. If the room disappears later, writes to large collections
 //! wait, and one that cannot wait [ends the snapshots](super::overflow) that hold frozen copies.
 //!
+//! A module value is frozen by cloning it. It does not report the parts that it copies, so its whole
+//! size is reserved, and exempt from `maxmemory`, until the clone has been freed.
+//!
 //! Once the copies are freed, the collection is *thawed*: its remaining parts lose the indirection and
 //! the memory that sharing has added.
 
@@ -17,11 +20,11 @@ use holdfast_heap::{Mover, Relocate};
 
 use super::Snapshots;
 use super::large::{Large, Place, exceeds, is_huge};
-use crate::derived::MemoryGauge;
+use crate::derived::{MemoryGauge, discarded};
 use crate::keyspace::entry::Entry;
 use crate::keyspace::{self, Db};
 use crate::types::packed::PackedBox;
-use crate::types::part::{Meter, SHARING_BYTES};
+use crate::types::part::{Meter, Reservation, SHARING_BYTES};
 use crate::types::{HashValue, ListValue, SetValue, ZsetValue};
 use crate::value::{Value, ValueMut, ValueRef};
 
@@ -37,9 +40,11 @@ const SPARE_BYTES: usize = 16 << 20;
 /// Approximate number of allocations that one step of thawing visits.
 const THAW_ALLOCATIONS: usize = 1000;
 
-/// Returns whether a value is a collection that is too large for one step, in an encoding that
-/// consists of parts.
+/// Returns whether a value is too large for one step, in an encoding that consists of parts.
 pub fn is_divisible(value: ValueRef<'_>) -> bool {
+    if let ValueRef::Boxed(it) = value {
+        return it.shares_parts() && value.full_bytes() > WHOLE_BYTES_MAX;
+    }
     matches!(
         value,
         ValueRef::List(ListValue::Quick(_))
@@ -65,6 +70,7 @@ fn frozen_copy(value: ValueMut<'_>, meter: &Meter) -> Value {
             Value::Hash(HashValue::Table(PackedBox::new(it.freeze(meter))))
         }
         ValueMut::Stream(it) => Value::Stream(Box::new(it.freeze(meter))),
+        ValueMut::Boxed(it) => Value::Boxed(it.copy()),
         _ => unreachable!("the value is divisible"),
     }
 }
@@ -76,6 +82,7 @@ pub(super) struct Frozen {
     pub expiry: Option<u64>,
     pub access: u32,
     size: Size,
+    reservation: Option<Reservation>,
 }
 
 /// The memory that collections had when they were frozen.
@@ -105,8 +112,10 @@ impl FrozenMemory {
     pub(super) fn admit(&self, value: ValueRef<'_>, room: usize) -> Option<Size> {
         let bytes = is_divisible(value).then(|| value.memory())?;
         let medium_bytes = if is_huge(value) { 0 } else { bytes };
-        // Only a list can consist of tiny parts.
         let sharing_bytes = match value {
+            // Its copied parts take up room, but still count as shared.
+            ValueRef::Boxed(_) => bytes,
+            // Only a list can consist of tiny parts.
             ValueRef::List(ListValue::Quick(list)) => list.nodes().len() * SHARING_BYTES,
             _ => 0,
         };
@@ -141,9 +150,18 @@ impl FrozenMemory {
 
     /// Must be called with each item that leaves the queue.
     pub(super) fn release(&mut self, item: Large) {
-        if let Some(Frozen { value, size, .. }) = item.frozen {
+        if let Some(Frozen {
+            value,
+            size,
+            reservation,
+            ..
+        }) = item.frozen
+        {
             self.total.bytes -= size.bytes;
             self.total.medium_bytes -= size.medium_bytes;
+            if let Some(reservation) = reservation {
+                return self.released.push(discarded((value, reservation)));
+            }
             self.released.push(value);
             self.thawing.push_back((item.db, item.slot, item.key));
         }
@@ -193,11 +211,13 @@ impl Snapshots {
         };
         memory.total.bytes += size.bytes;
         memory.total.medium_bytes += size.medium_bytes;
+        let is_boxed = matches!(entry.value(), ValueRef::Boxed(_));
         let frozen = Frozen {
             value: frozen_copy(entry.value_mut(), &memory.meter),
             expiry: entry.expiry(),
             access: entry.access(),
             size,
+            reservation: is_boxed.then(|| memory.meter.reserve(size.bytes)),
         };
         let (key, queue) = (entry.key(), &mut self.large);
         let at = match queue.front() {

@@ -25,9 +25,30 @@ pub(crate) struct Meter(Arc<Counts>);
 struct Counts {
     old_bytes: AtomicUsize,
     frozen_handles: AtomicUsize,
+    reserved_bytes: AtomicUsize,
+}
+
+/// Counts towards [`Meter::bytes`] until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    meter: Meter,
+    bytes: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.meter.0.reserved_bytes.fetch_sub(self.bytes, Relaxed);
+    }
 }
 
 impl Meter {
+    /// Accounts in advance for parts that are copied without notice.
+    pub fn reserve(&self, bytes: usize) -> Reservation {
+        self.0.reserved_bytes.fetch_add(bytes, Relaxed);
+        let meter = self.clone();
+        Reservation { meter, bytes }
+    }
+
     /// Returns the size of the parts that only frozen copies keep alive.
     pub fn old_bytes(&self) -> usize {
         self.0.old_bytes.load(Relaxed)
@@ -38,12 +59,17 @@ impl Meter {
         self.0.frozen_handles.load(Relaxed)
     }
 
-    /// Returns the size of the old parts plus the overhead of sharing.
+    /// Returns the size of the old parts and the reservations, plus the overhead of sharing.
     #[inline]
     pub fn bytes(&self) -> usize {
         match Arc::strong_count(&self.0) - 1 {
             0 => 0,
-            blocks => blocks * BLOCK_BYTES + self.frozen_parts() * HANDLE_BYTES + self.old_bytes(),
+            blocks => {
+                blocks * BLOCK_BYTES
+                    + self.frozen_parts() * HANDLE_BYTES
+                    + self.old_bytes()
+                    + self.0.reserved_bytes.load(Relaxed)
+            }
         }
     }
 }

@@ -20,10 +20,21 @@ impl Blocks {
         self.bytes
     }
 
-    pub fn write(&mut self, account: &Account, db: u16, argv: &[&[u8]]) {
+    fn select(&mut self, account: &Account, db: u16) {
         if self.db.replace(db) != Some(db) {
             self.write(account, db, &[b"SELECT", format_i64(db.into()).as_bytes()]);
         }
+    }
+
+    /// Appends an encoded command without copying it.
+    pub fn push(&mut self, account: &Account, db: u16, command: Buffer) {
+        self.select(account, db);
+        self.bytes += command.len();
+        self.blocks.push(command);
+    }
+
+    pub fn write(&mut self, account: &Account, db: u16, argv: &[&[u8]]) {
+        self.select(account, db);
         let open = self.blocks.pop_if(|it| it.len() < BLOCK_BYTES);
         let mut block = open.unwrap_or_else(|| account.adopt(Vec::new()));
         let len = command_len(argv) as usize;

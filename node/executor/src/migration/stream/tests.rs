@@ -1,5 +1,7 @@
 //! Tests of the data stream of a slot migration.
 
+mod modules;
+
 use super::*;
 use holdfast_engine::{
     ApplyState, Call, EngineConfig, Mode, SlotFilter, SnapshotProgress, StrValue, Value,

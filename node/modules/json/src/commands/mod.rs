@@ -7,6 +7,7 @@
 mod edit;
 mod effect;
 mod merge;
+mod rebuild;
 mod redis;
 mod targets;
 mod valkey;

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use holdfast_engine::boxed::{BoxedValue, SaveItems, TypeRow};
+use holdfast_engine::boxed::{BoxedValue, EmitCommand, SaveItems, TypeRow};
 use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{Content, DataType, Type, Value, ValueMut, ValueRef};
@@ -10,6 +10,7 @@ use holdfast_heap::{Mover, Relocate};
 
 use super::layer::Layer;
 use super::{Filter, Form, files};
+use crate::scan;
 
 const VALKEY: &str = "bloomfltr";
 const REDIS: &str = "MBbloom--";
@@ -108,9 +109,22 @@ impl BoxedValue for Filter {
         Box::new(self.clone())
     }
 
+    fn shares_parts(&self) -> bool {
+        true
+    }
+
     fn relocated(mut self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue> {
         self.relocate(mover);
         self
+    }
+
+    fn is_rebuildable(&self) -> bool {
+        files::of_head(&files::head(self)).is_some()
+    }
+
+    fn rebuild_part(&self, from: usize, emit: EmitCommand<'_>) -> Option<usize> {
+        let layers = self.layers.iter().map(|layer| &layer.bytes);
+        scan::rebuild(b"BF.LOADCHUNK", || files::head(self), layers, from, emit)
     }
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {

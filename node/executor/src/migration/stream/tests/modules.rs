@@ -1,0 +1,98 @@
+//! Tests of large module values in the data stream of a slot migration.
+
+use super::*;
+
+/// Moves the key `t`, and executes `writes` after the first step. Returns the size of the longest
+/// command.
+fn migrate(mut source: Node, writes: &str, rebuilds_modules: bool) -> u64 {
+    let (slots, stream) = (SlotSet::from_iter([key_slot(b"t")]), Stream::default());
+    execute_all(&mut source, "PEXPIREAT t 99999");
+    source.fx.take_bytes();
+    let mut sink = Box::new(KeySink::new(
+        stream.clone(),
+        KeyForm::Chunks,
+        Arc::default(),
+    ));
+    sink.rebuilds_modules = rebuilds_modules;
+    let id = source.engine.snapshot_begin(SlotFilter::All, sink);
+    execute_all(&mut source, "PEXPIREAT t 88888");
+    assert!(source.engine.snapshot_give_piece(), "{writes}");
+    execute_all(&mut source, writes);
+    tap(&source.fx.take_bytes(), &[(&slots, &stream)]);
+    assert!(stream.deferred_bytes() > 0, "{writes}");
+    assert!(source.engine.frozen_bytes() > 60_000, "{writes}");
+    while source.engine.snapshot_step(id, 1000) == SnapshotProgress::More {}
+    source.engine.snapshot_finish(id);
+    while source.engine.free_step(100) {}
+    assert_eq!(source.engine.frozen_bytes(), 0, "{writes}");
+
+    let (position, bytes) = (stream.position(), taken(&stream));
+    assert_eq!(position, bytes.len() as u64);
+    let (mut it, mut longest) = (node(2), 0);
+    for command in words(&bytes) {
+        let argv: Vec<&[u8]> = command.iter().map(|w| &w[..]).collect();
+        let mut target = target_of(&mut it, true);
+        let done = match argv[0] {
+            b"SELECT" => Ok(()),
+            KEYS_EFFECT => target.load(0, &slots, argv[1], Some(KeyForm::Chunks)),
+            _ => target.execute(0, &slots, &argv),
+        };
+        assert_eq!(done, Ok(()), "{writes}");
+        longest = longest.max(command_len(&argv));
+    }
+    let (mut replica, mut state) = (node(3).engine, ApplyState::default());
+    assert!(replica.apply(&it.fx.take_bytes(), &mut state, 1).is_ok());
+    let digest = source.engine.digest();
+    assert!(
+        it.engine.digest() == digest && replica.digest() == digest,
+        "{writes}"
+    );
+    longest
+}
+
+#[test]
+fn sketches_and_series_change_while_they_are_sent() {
+    let series = "TS.CREATE t ENCODING UNCOMPRESSED CHUNK_SIZE 65536,TS.MADD".to_owned()
+        + &String::from_iter((1..70_000).map(|n| format!(" t {n} 1")));
+    for (fill, write, is_rebuilt) in [
+        (
+            "BF.RESERVE t 0.01 1000000,BF.MADD t a b",
+            "BF.ADD t c",
+            true,
+        ),
+        ("CF.RESERVE t 2000000,CF.ADD t a", "CF.ADD t a", true),
+        (
+            "CMS.INITBYDIM t 99999 3,CMS.INCRBY t a 1",
+            "CMS.INCRBY t a 1",
+            false,
+        ),
+        (
+            "TOPK.RESERVE t 3 99999 2 0.9,TOPK.ADD t a",
+            "TOPK.ADD t a",
+            false,
+        ),
+        (series.as_str(), "TS.ADD t 69999 1 ON_DUPLICATE SUM", false),
+    ] {
+        // Another large key is sent between two steps.
+        let source = node_after(&format!("{fill},SETRANGE {{t}}s 300000 x"));
+        let longest = migrate(source, &format!("{write},APPEND {{t}}s y"), true);
+        assert_eq!(longest < 400_000, is_rebuilt, "{write}");
+    }
+}
+
+#[test]
+fn a_document_changes_while_it_is_sent() {
+    let members = (0..400).map(|n| format!(r#"" ~/'{n}]\u0000\\":[1.50,"{n:x<700}"]"#));
+    let object = format!("{{{}}}", Vec::from_iter(members).join(","));
+    let array = format!("[{}{object},[[{object}]],{{}}]", "1e2,".repeat(5000));
+    let text = format!(r#"[0,{{"":{array},"b":null,"it's":{array}}},7]"#);
+    for is_rebuilt in [true, false] {
+        let (mut source, slots) = (node(1), SlotSet::from_iter([key_slot(b"t")]));
+        let set = ["JSON.SET", "t", "$", text.as_str()].map(str::as_bytes);
+        target_of(&mut source, true)
+            .execute(0, &slots, &set)
+            .unwrap();
+        let longest = migrate(source, "JSON.ARRAPPEND t $ 8", is_rebuilt);
+        assert_eq!(longest < 100_000, is_rebuilt);
+    }
+}
