@@ -4,7 +4,7 @@
 //! repairs, in the wire format, to the neighbors that a node's bus yields. The test stands in for
 //! the logs and the tasks. `cargo sim --shards` has those too, but needs far more memory.
 
-#[allow(dead_code)]
+#[allow(dead_code, reason = "only the tests of the bus use all of it")]
 #[path = "../../../../../cluster-bus/tests/it/world/mod.rs"]
 mod world;
 
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use world::{World, name, shard};
 
+const ARGS: [&str; 4] = ["--cluster-enabled", "yes", "--durability", "quorum"];
 const ZONES: usize = 3;
 /// The number of buses that act at once, which bounds the memory of the queued messages.
 const BATCH_NODES: usize = 64;
@@ -51,18 +52,13 @@ impl Host for NoHost {
 struct Node {
     ex: Executor,
     feed: Arc<Feed>,
-    links: NodeLinks,
     editions: Editions,
 }
 
 impl Node {
     fn new() -> Node {
-        let args = ["--cluster-enabled", "yes", "--durability", "quorum"];
-        let config = holdfast_executor::config::from_args(&args).unwrap();
-        let (links, feed) = (
-            NodeLinks::new(Default::default(), &config),
-            Arc::<Feed>::default(),
-        );
+        let config = holdfast_executor::config::from_args(&ARGS).unwrap();
+        let feed = Arc::<Feed>::default();
         let codec = Box::new(holdfast_rdb::DumpCodec::default());
         let mut ex = Executor::new(
             config,
@@ -76,7 +72,6 @@ impl Node {
         Node {
             ex,
             feed,
-            links,
             editions: Editions::default(),
         }
     }
@@ -146,6 +141,7 @@ impl Cluster {
 
     /// Runs until every live bus is healthy, routes to the primaries, and `knows` each node.
     fn until(&mut self, what: &str, knows: impl Fn(&Bus, usize) -> Option<bool>) {
+        let mut live = self.live();
         for ticks in 0..TICKS_MAX {
             let is_done = |bus: &Bus| {
                 let routes = |n: &usize| bus.slot_owner(self.first_slot(n / 2)) == Some(name(*n));
@@ -153,8 +149,10 @@ impl Cluster {
                     && self.primaries.iter().all(routes)
                     && (0..self.nodes.len()).all(|n| knows(bus, n) == Some(true))
             };
-            if self.live().iter().all(|n| is_done(&self.world.buses[*n])) {
-                return println!("{what} after {} ms", ticks * TICK_MS);
+            match live.iter().position(|n| !is_done(&self.world.buses[*n])) {
+                // The next check starts with this bus, and usually ends there.
+                Some(late) => live.rotate_left(late),
+                None => return println!("{what} after {} ms", ticks * TICK_MS),
             }
             self.world.now.mono_ms += TICK_MS;
             self.world.now.unix_ms += TICK_MS;
@@ -187,10 +185,12 @@ impl Cluster {
     async fn add_user(&mut self, user: &str) {
         let live = BTreeMap::from_iter(self.live().into_iter().map(|n| (name(n), n)));
         let (mut called, mut keys) = (BTreeMap::new(), Vec::new());
+        let config = holdfast_executor::config::from_args(&ARGS).unwrap();
         for (&me, &n) in &live {
             let node = &mut self.nodes[n];
-            node.links.on_view(&self.world.buses[n]);
-            let view = node.links.settings_view();
+            let links = NodeLinks::new(Default::default(), &config);
+            links.on_view(&self.world.buses[n]);
+            let view = links.settings_view();
             assert_eq!(view.first_shard, Some(shard(0)));
             let standing = Standing {
                 me,
