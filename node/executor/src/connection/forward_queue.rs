@@ -486,7 +486,7 @@ impl ForwardQueue {
     pub(crate) fn watch(&mut self, lane: usize, db: u16, keys: &[&[u8]], slot: Option<u16>) {
         for key in keys {
             if self.watched.insert((db, Box::from(*key))) {
-                self.watched_bytes += key.len();
+                self.watched_bytes += holdfast_heap::block_bytes(key.len());
             }
         }
         self.watched_slot = slot;

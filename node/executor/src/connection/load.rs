@@ -5,6 +5,8 @@ use super::argv::overhead_of;
 use super::side::Side;
 use super::{Close, Connection, OwnedArgv, State};
 use crate::account::Charge;
+use holdfast_engine::Wakes;
+use holdfast_heap::block_bytes;
 
 /// Input and replies below this size are delayed only if the whole budget is used up.
 pub const SMALL_BYTES: usize = 16 * 1024;
@@ -101,7 +103,12 @@ impl Connection {
     fn overhead_bytes(&self) -> usize {
         let waiting = match &self.state {
             State::Blocked(it) => {
-                let keys = it.keys.iter().map(|key| 2 * key.len() + BLOCKED_KEY_BYTES);
+                // A wait for any change has a second index.
+                let copies = 2 + usize::from(it.wakes != Wakes::OnValue);
+                let keys = it
+                    .keys
+                    .iter()
+                    .map(|key| copies * block_bytes(key.len()) + BLOCKED_KEY_BYTES);
                 keys.sum::<usize>() + overhead_of(&it.argv)
             }
             State::Parked(it) => overhead_of(&it.argv),

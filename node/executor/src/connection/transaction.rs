@@ -63,7 +63,7 @@ pub struct Transaction {
     first_db: u16,
     /// Watched keys and their state at the time of `WATCH`.
     watched: BTreeMap<Key, Watched>,
-    /// The total length of their names.
+    /// The memory of their names.
     watched_bytes: usize,
     /// A watched key has changed.
     watch_broken: bool,
@@ -155,7 +155,7 @@ impl Transaction {
         let is_new = !self.watched.contains_key(key);
         if is_new {
             self.watched.insert(key.clone(), was);
-            self.watched_bytes += key.1.len();
+            self.watched_bytes += holdfast_heap::block_bytes(key.1.len());
         }
         is_new
     }

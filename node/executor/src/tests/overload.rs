@@ -164,6 +164,23 @@ fn commands_wait_while_held_replies_fill_the_budget() {
 }
 
 #[test]
+fn names_of_keys_are_charged_with_their_padding() {
+    const NAME_LEN: usize = 16_400;
+    let names = Vec::from_iter((0..20).map(|n| format!("{n:0NAME_LEN$}")));
+    for (command, copies) in [("WATCH", 2), ("BLPOP", 3)] {
+        let mut argv = vec![command.as_bytes()];
+        argv.extend(names.iter().map(String::as_bytes));
+        argv.push(b"0");
+        let (mut t, mut bytes) = (Test::new(false), Vec::new());
+        holdfast_resp::write::command(&mut bytes, &argv[..]);
+        let id = t.connect();
+        t.send_bytes(id, &bytes);
+        let used = copies * names.len() * holdfast_heap::block_bytes(NAME_LEN);
+        assert!(t.ex.core.conns[id].buffer_bytes() >= used, "{command}");
+    }
+}
+
+#[test]
 fn many_small_commands_are_within_the_budget() {
     let mut t = small_node();
     let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$15000\r\n{:015000}\r\n", 0);
