@@ -123,11 +123,12 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         Some(Wait::Pause)
     } else if writes && ex.aof.awaits_base(&ex.core) {
         Some(Wait::AppendOnlyFile)
+    } else if ex.core.budget.holds_too_much {
+        Some(Wait::HeldReplies)
     } else {
         (writes && ex.core.are_leaving(&blocked.keys)).then_some(Wait::Route)
     };
     if let Some(wait) = wait {
-        // The command is retried when writes resume.
         if let Some(argv) = ex.blocked.take_command(&mut ex.core, id) {
             ex.park(id, wait, argv);
         }

@@ -181,6 +181,19 @@ fn names_of_keys_are_charged_with_their_padding() {
 }
 
 #[test]
+fn replies_to_blocked_clients_are_within_the_budget() {
+    let mut t = small_node();
+    let clients = crowd(&mut t, 100, b"XREAD BLOCK 0 STREAMS s $\r\n");
+    let (writer, add) = (t.connect(), format!("XADD s * f {:050000}\n", 0));
+    t.send(writer, &format!("MULTI\n{}EXEC\n", add.repeat(10)));
+    (0..30).for_each(|_| turn(&mut t, 0));
+    assert!((30 << 20..36 << 20).contains(&t.ex.core.budget.waiting_bytes()));
+    t.commit_all();
+    (0..3).for_each(|_| turn(&mut t, 0));
+    assert!(t.read(clients[99].0).len() > 500_000);
+}
+
+#[test]
 fn many_small_commands_are_within_the_budget() {
     let mut t = small_node();
     let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$15000\r\n{:015000}\r\n", 0);
