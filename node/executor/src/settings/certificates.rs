@@ -1,4 +1,4 @@
-//! Loads certificates and resolves the names in `bind` for a parked `CONFIG SET` on another thread.
+//! Loads certificates, checks `dir` and resolves `bind` for a parked `CONFIG SET` on another thread.
 //!
 //! Each client has its own thread, so that a command can replace files that are stalled.
 
@@ -12,6 +12,7 @@ use crate::core::host::{Host, InstallTls};
 use crate::executor::Executor;
 use holdfast_config::{Config, DIRECTIVES, SetError, lookup};
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 /// Limits the threads. Further clients wait for one of them to finish.
 const LOADERS_MAX: usize = 16;
@@ -47,6 +48,7 @@ struct Inputs {
     loads_tls: bool,
     loads_ldap: bool,
     hosts: Vec<String>,
+    dir: Option<PathBuf>,
 }
 
 impl Inputs {
@@ -54,13 +56,18 @@ impl Inputs {
     fn of(config: &Config, names: &[&str]) -> Option<Inputs> {
         let [loads_tls, loads_ldap] =
             [TLS, LDAP].map(|prefix| names.iter().any(|it| it.starts_with(prefix)));
-        let relevant = DIRECTIVES.iter().filter(|it| affects_files(it.name));
+        let loads_files = loads_tls || loads_ldap;
+        let relevant = DIRECTIVES
+            .iter()
+            .filter(|it| loads_files && affects_files(it.name));
         let hosts = hosts_to_resolve(config, names);
-        (loads_tls || loads_ldap || !hosts.is_empty()).then(|| Inputs {
+        let dir = names.contains(&"dir").then(|| config.dir());
+        (loads_files || !hosts.is_empty() || dir.is_some()).then(|| Inputs {
             values: relevant.map(|it| config.get(it.name).to_owned()).collect(),
             loads_tls,
             loads_ldap,
             hosts,
+            dir,
         })
     }
 
@@ -69,6 +76,7 @@ impl Inputs {
             directory: self.loads_ldap.then(|| host.open_directory(config)),
             tls: self.loads_tls.then(|| host.prepare_tls(config)),
             addresses: (!self.hosts.is_empty()).then(|| host.resolve_bind(&self.hosts)),
+            dir_error: self.dir.as_ref().and_then(|it| host.can_use_dir(it).err()),
         }
     }
 }
@@ -78,6 +86,7 @@ pub(super) struct Loaded {
     pub directory: Option<Result<Option<Box<dyn Directory>>, String>>,
     pub tls: Option<Result<InstallTls, String>>,
     pub addresses: Option<Box<dyn FnOnce() + Send>>,
+    pub dir_error: Option<String>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -212,6 +221,12 @@ mod tests {
             assert!(is_relevant(name));
             assert_eq!(Inputs::of(&config, &[name]).expect(name).hosts, ["a", "b"]);
         }
-        assert!(Inputs::of(&config, &["dir"]).is_none());
+    }
+
+    #[test]
+    fn dir_needs_a_thread_and_depends_on_no_other_directive() {
+        let config = Config::default();
+        let inputs = Inputs::of(&config, &["dir"]).expect("a check");
+        assert!(inputs.dir == Some(config.dir()) && inputs.values.is_empty());
     }
 }

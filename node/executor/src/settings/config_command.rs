@@ -157,6 +157,7 @@ fn set_checked(
         directory,
         tls,
         addresses,
+        dir_error,
     } = certificates::take(ex, client, new, &names)?;
     if let Some(install) = addresses {
         install();
@@ -168,14 +169,11 @@ fn set_checked(
             reason: reason.to_string(),
         }),
     };
-    let set = set.and_then(|names| match names.iter().find(|name| **name == "dir") {
-        Some(name) => match ex.core.host.can_use_dir(&new.dir()) {
-            Ok(()) => Ok(names),
-            Err(reason) => Err(SetError::Refused {
-                name: name.to_string(),
-                reason,
-            }),
-        },
+    let set = set.and_then(|names| match dir_error {
+        Some(reason) => Err(SetError::Refused {
+            name: "dir".into(),
+            reason,
+        }),
         None => Ok(names),
     });
     let set = set.and_then(|names| {
