@@ -5,6 +5,7 @@ use super::apply::{apply_all_settings, publish_settings};
 use super::files::load_acl_file;
 use super::late_logins::note_author;
 use super::passwords::note_password;
+use super::scope::replication_switch;
 use super::sizes::Sizes;
 use super::transactions::finish_fetch;
 use super::{CONVERTING, drafts, merged};
@@ -57,12 +58,8 @@ fn is_shared(ex: &Executor, verb: Verb, argv: &[&[u8]]) -> bool {
         return is_replicating;
     }
     // The command's own value decides whether its other directives need a draft.
-    let switch = argv
-        .chunks_exact(2)
-        .rfind(|it| it[0].eq_ignore_ascii_case(b"replicate-settings"))
-        .filter(|_| ex.shared_settings.state.map.is_ordered());
-    switch.map_or(is_replicating, |it| it[1].eq_ignore_ascii_case(b"yes"))
-        && !shared_directives(argv).is_empty()
+    let switch = replication_switch(argv).filter(|_| ex.shared_settings.state.map.is_ordered());
+    switch.unwrap_or(is_replicating) && !shared_directives(argv).is_empty()
 }
 
 /// Handles a client's command. One that concerns all nodes goes through the control thread,

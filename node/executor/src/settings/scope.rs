@@ -5,6 +5,7 @@ use crate::core::Core;
 use holdfast_config::{DIRECTIVES, is_replicated, lookup};
 use holdfast_engine::policy::Runs;
 use smallvec::SmallVec;
+use std::ops::Deref;
 
 /// Returns the main names of the directives in a `CONFIG SET` that apply to all nodes.
 pub(crate) fn shared_directives(argv: &[&[u8]]) -> Vec<&'static str> {
@@ -26,4 +27,14 @@ pub(crate) fn is_shared_change(core: &Core, argv: &[Argument]) -> bool {
         Some(Runs::ReplicatedIf(is_shared)) => is_shared(&argv),
         _ => false,
     }
+}
+
+/// Returns the value that a command gives `replicate-settings`, if it sets that.
+pub(super) fn replication_switch(argv: &[impl Deref<Target = [u8]>]) -> Option<bool> {
+    let is = |word: &[u8], text: &str| word.eq_ignore_ascii_case(text.as_bytes());
+    let mut pairs = argv.chunks_exact(2);
+    // `CONFIG` itself may have been renamed.
+    pairs.next().filter(|it| is(&it[1], "set"))?;
+    let pair = pairs.rfind(|it| is(&it[0], "replicate-settings"))?;
+    Some(is(&pair[1], "yes"))
 }

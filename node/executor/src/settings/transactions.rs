@@ -5,6 +5,7 @@
 //! `ACL SAVE` and `CONFIG REWRITE` likewise change the node's record of its files. Such a command
 //! notes what its reply depends on, and the wait begins when the reply is complete.
 
+use super::scope::replication_switch;
 use crate::acl;
 use crate::connection::deferred_transaction::{InTurn, SavedOn};
 use crate::connection::transaction::Fetch;
@@ -29,9 +30,16 @@ pub(crate) fn fetch_settings(
     let (Some(feed), Some(multi)) = (feed, transaction.multi()) else {
         return Continue(());
     };
+    let starts_replicating = || {
+        ex.shared_settings.state.map.is_ordered()
+            && multi
+                .queue
+                .iter()
+                .any(|it| replication_switch(&it[..]) == Some(true))
+    };
     let seq = match &multi.fetch {
         None if multi.queue.iter().any(|it| is_shared_change(&ex.core, it))
-            && acl::replicates_settings(ex) =>
+            && (acl::replicates_settings(ex) || starts_replicating()) =>
         {
             let token = ex.core.await_answer(id);
             let (verb, argv) = (Verb::Fetch, Vec::new());

@@ -204,6 +204,26 @@ fn a_command_that_switches_replication_follows_its_new_value() {
 }
 
 #[test]
+fn a_transaction_that_switches_replication_on_waits_for_its_turn() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (feed, client) = (attach(t), t.connect());
+    receive(t, 1, "");
+    t.send(client, "CONFIG SET replicate-settings no\nMULTI\n");
+    t.send(
+        client,
+        "CONFIG SET replicate-settings yes\nACL SETUSER bob\nEXEC\n",
+    );
+    fetch(t, &feed);
+    assert!(
+        ProposeDraft()
+            .execute(&mut t.ex)
+            .expect("a draft")
+            .contains("bob")
+    );
+}
+
+#[test]
 fn an_undone_draft_is_removed_from_the_files() {
     let (mut server, file) = (Server::new(), crate::tests::access::OneFile::default());
     let (feed, client) = (attach(&mut server.nodes[0].t), server.connect(0));
