@@ -2,6 +2,7 @@
 //! [replicated map](crate::settings).
 
 use super::apply::{apply_all_settings, publish_settings};
+use super::file_waits::{release_replies, write_postponed};
 use super::files::load_acl_file;
 use super::late_logins::note_author;
 use super::passwords::note_password;
@@ -115,6 +116,8 @@ pub(crate) fn execute_change(ex: &mut Executor, change: &Change) -> Outcome {
 
 /// Replies to a command that went through the control thread.
 pub(crate) fn finish_change(ex: &mut Executor, token: DeferredToken, outcome: &Outcome) {
+    // The next turn may start another draft.
+    write_postponed(ex);
     if finish_fetch(&mut ex.core, token, &outcome.reply) {
         return;
     }
@@ -124,6 +127,19 @@ pub(crate) fn finish_change(ex: &mut Executor, token: DeferredToken, outcome: &O
         reply = UNCERTAIN;
     }
     if let Some((on, has_lost_access)) = ex.shared_settings.confirming.remove(&token.seq) {
+        let shared = &mut ex.shared_settings;
+        if is_awaited && shared.awaits_writes(token.conn) {
+            if reply.is_empty() {
+                // The change is committed, and the files that have waited for it come next.
+                let (verb, argv) = (Verb::Save, Vec::new());
+                shared
+                    .confirming
+                    .insert(token.seq, (SavedOn::ThisNode, has_lost_access));
+                shared.hold_for_writes(Change { token, verb, argv });
+                return release_replies(ex);
+            }
+            shared.forget_writes(token.conn);
+        }
         if is_awaited
             && !reply.is_empty()
             && let Some(whole) = &mut ex.core.conns[token.conn].in_turn

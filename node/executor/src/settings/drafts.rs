@@ -10,7 +10,6 @@
 
 use super::apply::{merge_settings, publish_settings, replicated_directive};
 use super::config_command::set_directives;
-use super::file_io::Target;
 use super::late_logins::{close_late_logins, now_ms};
 use super::{
     Entry, Map, Order, Parts, Received, SharedSettings, Subject, UserChange, merged, user_key,
@@ -33,8 +32,6 @@ pub(super) struct Draft {
     users: Overlay,
     /// The former value of `requirepass`, which the map has only as the default user's hash.
     password: Option<String>,
-    /// The files that have been written with these changes.
-    written: BTreeSet<Target>,
     clients: BTreeSet<ConnId>,
     /// The clients that have removed their own access, and are closed after their replies.
     leaving: BTreeSet<ConnId>,
@@ -50,8 +47,6 @@ pub(super) struct Drafts {
     merging: BTreeSet<ConnId>,
     /// The clients whose changes were undone.
     undone: BTreeSet<ConnId>,
-    /// The files that have undone changes, and must be written again.
-    pub outdated: BTreeSet<Target>,
 }
 
 impl Drafts {
@@ -68,6 +63,10 @@ impl Drafts {
         self.newest_first().any(|it| it.before.contains_key(key))
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.newest_first().next().is_none()
+    }
+
     pub fn is_open(&self) -> bool {
         self.open.is_some()
     }
@@ -76,13 +75,6 @@ impl Drafts {
     pub fn keep_password(&mut self, old: &[u8]) {
         if let Some(draft) = &mut self.open {
             (draft.password).get_or_insert_with(|| String::from_utf8_lossy(old).into());
-        }
-    }
-
-    /// Notes that a file is being written with the changes so far.
-    pub fn add_file(&mut self, target: Target) {
-        if let Some(draft) = self.open.as_mut().or(self.proposed.as_mut()) {
-            draft.written.insert(target);
         }
     }
 
@@ -249,7 +241,6 @@ pub(super) fn undo(ex: &mut Executor) {
     let drafts = &mut ex.shared_settings.drafts;
     for draft in drafts.open.take().into_iter().chain(drafts.proposed.take()) {
         ex.shared_settings.drafts.undone.extend(draft.clients);
-        ex.shared_settings.drafts.outdated.extend(draft.written);
         if let Some(password) = draft.password {
             super::passwords::replace_password(ex, "requirepass", password);
         }

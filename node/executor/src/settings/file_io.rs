@@ -15,7 +15,7 @@ use crate::executor::Executor;
 use crate::mailbox::Request;
 use crate::settings::{Map, Parts, lock};
 use holdfast_config::Config;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
@@ -174,8 +174,10 @@ pub(crate) struct FileIo {
     pub(super) loaders: usize,
     /// Batches are numbered from 1.
     pub(super) finished: u64,
-    started: u64,
+    pub(super) started: u64,
     pub(super) next: Option<Batch>,
+    /// The files to write once the node has no drafts.
+    pub(super) postponed: BTreeSet<Target>,
     results: Arc<Mutex<Vec<Request>>>,
 }
 
@@ -229,10 +231,7 @@ pub(crate) fn collect_file_results(ex: &mut Executor) {
     for result in results {
         result(ex);
     }
-    // The new text depends on the result of the write that it corrects.
-    if ex.shared_settings.io.started == ex.shared_settings.io.finished {
-        file_waits::rewrite_outdated(ex);
-    }
+    file_waits::write_postponed(ex);
     file_waits::release_replies(ex);
 }
 

@@ -5,6 +5,8 @@
 //! - A command or `EXEC` is parked until the files that it needs have been read.
 //! - A command that writes a file replies with a placeholder. The whole reply is then
 //!   [set aside](super::transactions) until the result of the write can replace it.
+//! - No file gets a [draft](super::drafts), which a restart would take for an edit. The write waits
+//!   until the draft is committed or undone.
 
 use super::acl_command::compose_acl_file;
 use super::certificates::{self, Certificates};
@@ -35,7 +37,8 @@ pub(super) struct Waiter {
 }
 
 struct PendingReply {
-    batch: u64,
+    /// `None` while the write is postponed.
+    batch: Option<u64>,
     /// Random, so that no other part of a transaction's reply contains it.
     placeholder: String,
     result: Option<Result<(), String>>,
@@ -120,28 +123,40 @@ fn writing(
     }
 }
 
-/// Removes undone changes from the files, from which a restart would restore them on this node.
-pub(super) fn rewrite_outdated(ex: &mut Executor) {
-    for target in std::mem::take(&mut ex.shared_settings.drafts.outdated) {
+/// Starts the writes that have waited for drafts, if none is left.
+pub(super) fn write_postponed(ex: &mut Executor) {
+    if !ex.shared_settings.drafts.is_empty() {
+        return;
+    }
+    for target in std::mem::take(&mut ex.shared_settings.io.postponed) {
         let write = match target {
             Target::Acl => Ok(compose_acl_file(ex)),
-            Target::Main => compose_file(ex, false),
+            Target::Main => compose_file(ex, false).map_err(|it| rewrite_error(&it)),
         };
-        match write.map(|it| writing(ex, target, it)) {
-            Ok(add) => {
-                ex.shared_settings.drafts.add_file(target);
-                file_io::request(ex, add);
-            }
-            Err(reason) => tracing::warn!("The config file keeps an uncommitted change: {reason}"),
+        let io = &mut ex.shared_settings.io;
+        let replies = io
+            .waiters
+            .values_mut()
+            .filter_map(|it| it.writes.get_mut(&target));
+        for reply in replies.filter(|it| it.batch.is_none()) {
+            reply.batch = Some(io.started + 1);
+            reply.result = write.as_ref().err().cloned().map(Err);
         }
+        let Ok(write) = write else { continue };
+        if target == Target::Acl {
+            // An `ACL LOAD` that waits for its turn must not find the former text.
+            io.contents.acl = Some(Ok(write.text.clone()));
+        }
+        let add = writing(ex, target, write);
+        file_io::request(ex, add);
     }
 }
 
 /// Writes a file for the current command, and replies with the result.
 pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, write: Write) {
-    ex.shared_settings.drafts.add_file(target);
+    let is_postponed = !ex.shared_settings.drafts.is_empty();
     let add = writing(ex, target, write);
-    if !ex.core.host.has_file_threads() {
+    if !is_postponed && !ex.core.host.has_file_threads() {
         let mut batch = file_io::Batch::default();
         add(&mut batch);
         let written = batch.run_here(ex);
@@ -150,7 +165,12 @@ pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, wri
             Err(error) => return ex.core.reply_error(id, &error),
         }
     } else {
-        let batch = file_io::request(ex, add);
+        let batch = if is_postponed {
+            ex.shared_settings.io.postponed.insert(target);
+            None
+        } else {
+            Some(file_io::request(ex, add))
+        };
         let writes = &mut ex.shared_settings.io.waiters.entry(id).or_default().writes;
         let placeholder = match writes.remove(&target) {
             Some(earlier) => earlier.placeholder,
@@ -195,7 +215,7 @@ pub(super) fn on_batch(ex: &mut Executor, written: &Written) {
             .waiters
             .values_mut()
             .filter_map(|it| it.writes.get_mut(target));
-        for reply in replies.filter(|it| it.batch == io.finished) {
+        for reply in replies.filter(|it| it.batch == Some(io.finished)) {
             reply.result = Some(result.clone());
         }
     }
@@ -246,6 +266,13 @@ impl SharedSettings {
     /// Returns whether a client's reply has placeholders.
     pub(super) fn awaits_writes(&self, id: ConnId) -> bool {
         (self.io.waiters.get(&id)).is_some_and(|it| !it.writes.is_empty())
+    }
+
+    /// Forgets the placeholders of a reply that an error replaces. Its files are still written.
+    pub(super) fn forget_writes(&mut self, id: ConnId) {
+        if let Some(waiter) = self.io.waiters.get_mut(&id) {
+            waiter.writes.clear();
+        }
     }
 
     /// Delays `change` until its client's files have been written.

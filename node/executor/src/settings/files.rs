@@ -3,7 +3,7 @@
 
 use super::apply::publish_settings;
 use super::changes::record_user;
-use super::file_io::{self, Contents, Reads, Write};
+use super::file_io::{self, Contents, Reads, Target, Write};
 use super::rollback::check_reversible;
 use super::{drafts, merged};
 use crate::acl;
@@ -235,6 +235,8 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
     }
     let noted = ex.shared_settings.state.files.keys();
     let keys = old.keys().chain(new.keys()).chain(noted);
+    // After a postponed `ACL SAVE`, the text is not in the file yet.
+    let is_on_disk = !ex.shared_settings.io.postponed.contains(&Target::Acl);
     let is_durable = ex.shared_settings.feed.is_some();
     for key in &keys
         .filter(|_| is_durable)
@@ -248,12 +250,12 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
         let (state, current) = (&mut ex.shared_settings.state, old.value(key).cloned());
         let mut files = state.files.clone();
         let mut reading = files.read(key, new.value(key), Parts::ALL);
-        if is_replicating && state.map.is_ordered() {
+        if !is_replicating || !state.map.is_ordered() {
+            state.files = files;
+        } else if is_on_disk {
             drafts::open(ex)
                 .read
                 .insert(key.clone(), reading.value.clone());
-        } else {
-            state.files = files;
         }
         let shared = &ex.shared_settings;
         if !is_replicating || shared.state.change(key).is_none() && !shared.drafts.has_changed(key)

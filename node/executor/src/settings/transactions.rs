@@ -111,8 +111,9 @@ impl SharedSettings {
         };
         let argv = Default::default();
         let change = Change { token, verb, argv };
+        let commits_first = change.is_executed() && !self.io.postponed.is_empty();
         match &self.feed {
-            Some(feed) if !awaits_writes => feed.request(change),
+            Some(feed) if commits_first || !awaits_writes => feed.request(change),
             _ => self.hold_for_writes(change),
         }
     }

@@ -224,27 +224,36 @@ fn a_transaction_that_switches_replication_on_waits_for_its_turn() {
 }
 
 #[test]
-fn an_undone_draft_is_removed_from_the_files() {
-    let (mut server, file) = (Server::new(), crate::tests::access::OneFile::default());
-    let (feed, client) = (attach(&mut server.nodes[0].t), server.connect(0));
-    let t = &mut server.nodes[0].t;
-    receive(t, 2, "");
-    t.ex.core
-        .config
-        .force("aclfile", "users.acl")
-        .expect("a directive");
-    t.ex.core.host = Box::new(file.clone());
-    let has_bob = || String::from_utf8_lossy(file.lock().as_ref().expect("a file")).contains("bob");
-    server.ask(
-        client,
-        "MULTI\nACL SETUSER bob\nCONFIG SET requirepass new\nACL SAVE\nEXEC\n",
-    );
-    let t = &mut server.nodes[0].t;
-    fetch(t, &feed);
-    assert!(has_bob());
-    ProposeDraft().execute(&mut t.ex).expect("a draft");
-    ConcludeDraft(false).execute(&mut t.ex);
-    t.pass(1000);
-    assert!(!has_bob());
-    assert_eq!(t.ex.core.config.get("requirepass"), "");
+fn a_file_gets_only_committed_changes() {
+    for is_committed in [false, true] {
+        let (mut server, file) = (Server::new(), crate::tests::access::OneFile::default());
+        let t = &mut server.nodes[0].t;
+        let (feed, client) = (attach(t), t.connect());
+        receive(t, 2, "");
+        t.ex.core
+            .config
+            .force("aclfile", "users.acl")
+            .expect("a directive");
+        t.ex.core.host = Box::new(file.clone());
+        t.send(
+            client,
+            "MULTI\nACL SETUSER bob\nCONFIG SET requirepass new\nACL SAVE\nEXEC\n",
+        );
+        fetch(t, &feed);
+        ProposeDraft().execute(&mut t.ex).expect("a draft");
+        settings::collect_file_results(&mut t.ex);
+        assert!(file.lock().is_none());
+        ConcludeDraft(is_committed).execute(&mut t.ex);
+        finish(t, &feed, true);
+        let text = file.lock().clone().expect("a file");
+        assert_eq!(String::from_utf8_lossy(&text).contains("bob"), is_committed);
+        assert_eq!(t.ex.core.config.get("requirepass") == "new", is_committed);
+        assert_eq!(t.read(client).contains("-UNCERTAIN"), !is_committed);
+        if is_committed {
+            let record = feed.take_changes()[0].token;
+            settings::finish_change(&mut t.ex, record, &Default::default());
+            t.pass(0);
+            assert_eq!(t.read(client), "*3\n+OK\n+OK\n+OK\n");
+        }
+    }
 }
