@@ -1,6 +1,6 @@
 //! Replaces this node's copy of the [ordered](super::order) map with a later one.
 
-use super::{Entry, Map, Order, SharedSettings, Subject};
+use super::{Entry, Map, Order, SharedSettings, Subject, local_users};
 use crate::executor::Executor;
 
 /// Returns whether a map at `new` supersedes this node's.
@@ -19,6 +19,10 @@ pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
 
 /// Makes `map` this node's copy. Returns the keys that have to be applied.
 pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
+    let own = &shared.state.map;
+    let may_miss_deletions = own.is_ordered()
+        && own.is_far_behind(&map)
+        && !local_users::unlisted(shared, own).is_empty();
     let state = &mut shared.state;
     let old = std::mem::replace(&mut state.map, map);
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
@@ -29,7 +33,7 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
             "The owner of slot 0 comes from another cluster, whose users and settings now apply. \
              Check ACL LIST on each node"
         );
-    } else if old.is_ordered() && old.is_far_behind(&state.map) {
+    } else if may_miss_deletions {
         tracing::warn!(
             "Deleted users were forgotten while this node was out of contact, so it may keep a \
              deleted user that only its own files declare. Check ACL LIST"

@@ -22,6 +22,8 @@ pub(crate) const TAG_DIGITS: usize = 16;
 pub(crate) const HORIZON: &[u8] = b"forgotten deletions";
 /// The key of the map's [`Order`](super::Order).
 pub(crate) const ORDER: &[u8] = b"order";
+/// The key of the list of [local users](super::local_users).
+pub(crate) const LOCAL_USERS: &[u8] = b"local users";
 /// Logical versions start above any Unix time in milliseconds.
 pub(crate) const FIRST_VERSION: u64 = 1 << 50;
 
@@ -32,7 +34,7 @@ pub enum Subject<'a> {
     User(&'a [u8]),
     /// Something that this user has lost. See [`super::revocations`].
     Revocation(&'a [u8]),
-    /// [`HORIZON`] or [`ORDER`].
+    /// [`HORIZON`], [`ORDER`] or [`LOCAL_USERS`].
     Header,
     /// The value is the hash of the node's key. The whole map key is the name of its login.
     Node,
@@ -48,7 +50,7 @@ impl Subject<'_> {
             Subject::Revocation(&rest[..rest.len().saturating_sub(TAG_DIGITS + 1)])
         } else if key.starts_with(b"node ") {
             Subject::Node
-        } else if key == HORIZON || key == ORDER {
+        } else if key == HORIZON || key == ORDER || key == LOCAL_USERS {
             Subject::Header
         } else {
             Subject::Directive

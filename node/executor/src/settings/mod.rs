@@ -16,6 +16,7 @@ mod file_io;
 mod file_waits;
 mod files;
 mod late_logins;
+mod local_users;
 mod log;
 mod map;
 mod merged;

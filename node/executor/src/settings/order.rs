@@ -8,6 +8,7 @@
 //!
 //! Without a value, this entry marks a [merged](super::merged) map that is about to be converted.
 
+use super::local_users;
 use super::map::{Entry, HORIZON, Map, ORDER, Subject, TAG_DIGITS, user_key};
 use super::revocations::{Revoked, UserChange, keys_of, stamped};
 use holdfast_ids::ShardId;
@@ -123,18 +124,21 @@ impl Map {
         }
     }
 
-    /// Drops the tombstones from before the previous call, except for the users in `files`.
+    /// Drops the tombstones from before the previous call, except for [`local_users`] and the users
+    /// in `files`.
     pub(super) fn forget_deletions(&mut self, files: &Map) {
         let (old, horizon) = (self.clone(), self.get(HORIZON).map(|it| it.version));
         self.append(
             HORIZON.into(),
             Entry::unversioned(horizon.map(|it| it.to_string().into())),
         );
+        let listed = local_users::listed(&old);
         for (key, entry) in old.0.iter() {
             if entry.value.is_none()
                 && Some(entry.version) <= horizon
                 && key != HORIZON
                 && files.value(key).is_none()
+                && !listed.contains(&local_users::digest(key))
             {
                 self.remove(key);
                 if let Subject::User(name) = Subject::of(key) {

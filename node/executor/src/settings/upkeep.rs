@@ -2,7 +2,7 @@
 
 use super::drafts::{self, Values};
 use super::files::take_edit;
-use super::{Arrival, Entry, Parts, SharedSettings, Subject, node_login};
+use super::{Arrival, Entry, Parts, SharedSettings, Subject, local_users, node_login};
 use crate::acl;
 use crate::executor::Executor;
 use holdfast_ids::NodeId;
@@ -16,6 +16,8 @@ pub(super) struct Upkeep {
     pub edits: Values,
     /// The users in this node's files whose deletions the map has forgotten.
     pub renewals: BTreeSet<Vec<u8>>,
+    /// The lineage whose map lists all of this node's [`local_users`].
+    pub listed_in: Option<u64>,
 }
 
 /// Returns the early changes that belong in the map.
@@ -33,12 +35,19 @@ pub(super) fn announce(ex: &mut Executor) {
         .upkeep
         .renewals
         .retain(|key| shared.state.early.get(key).is_some());
+    if !is_replicating {
+        shared.upkeep.listed_in = None;
+    }
+    // A blank map stays blank, because its first change makes the nodes authenticate their links.
+    let lists_users =
+        is_replicating && !shared.state.map.is_blank() && local_users::are_due(shared);
     let key = shared
         .state
         .map
         .value(node_login(shared.standing.me).as_bytes());
     let is_due = key.is_some_and(|it| *it != shared.state.key_hash())
         || shared.drafts.is_open()
+        || lists_users
         || is_replicating
             && (!shared.upkeep.edits.is_empty() || unpublished(shared).next().is_some());
     if let Some(feed) = &shared.feed {
@@ -63,6 +72,7 @@ pub(super) fn perform(ex: &mut Executor, mut keys: Vec<(NodeId, Vec<u8>)>) {
     if !acl::replicates_settings(ex) {
         return;
     }
+    local_users::list(ex, &latest);
     for key in BTreeSet::from_iter(unpublished(&ex.shared_settings).cloned()) {
         let entry = ex.shared_settings.state.early.get(&key).cloned();
         if let Some(entry) = entry.filter(|_| latest.get(&key).is_none()) {

@@ -3,8 +3,9 @@
 use super::{Server, Test, attach, fetch, finish};
 use crate::connection::Close;
 use crate::mailbox::Ask;
-use crate::requests::{ConcludeDraft, ProposeDraft};
+use crate::requests::{ConcludeDraft, DraftUpkeep, ProposeDraft};
 use crate::settings::{self, Feed, Received};
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Delivers the map with this revision and these entries.
 fn receive(t: &mut Test, revision: u64, lines: &str) {
@@ -150,6 +151,36 @@ fn a_file_does_not_restore_a_user_whose_deletion_is_forgotten() {
     declare(t);
     settings::restore_settings(&mut t.ex, Default::default(), saved);
     assert!(t.ex.access.users.find(b"ann").is_none());
+}
+
+#[test]
+fn a_node_that_missed_many_deletions_loses_only_the_deleted_users_of_its_files() {
+    let latest = |feed: &Feed| Received {
+        map: feed.latest().state.map.clone(),
+        ..Received::default()
+    };
+    let (mut server, mut absent) = (Server::new(), Server::new());
+    let t = &mut absent.nodes[0].t;
+    for name in [b"ann", b"bob"] {
+        t.ex.access.users.set(t.ex.core.table, name, &[]).unwrap();
+    }
+    let (own, feed) = (attach(t), attach(&mut server.nodes[0].t));
+    receive(t, 1, "'user eve' 1 0 '' on");
+    assert!(own.needs_upkeep.load(Relaxed));
+    DraftUpkeep(Vec::new()).execute(&mut t.ex);
+    ProposeDraft().execute(&mut t.ex).expect("a draft");
+    ConcludeDraft(true).execute(&mut t.ex);
+    assert!(!own.needs_upkeep.load(Relaxed));
+
+    settings::merge_settings(&mut server.nodes[0].t.ex, latest(&own));
+    commit(&mut server, &feed, "ACL DELUSER ann eve");
+    for round in 0..9 {
+        commit(&mut server, &feed, &format!("ACL DELUSER {round:050000}"));
+    }
+    assert!(latest(&feed).map.get(b"user eve").is_none());
+    settings::merge_settings(&mut t.ex, latest(&feed));
+    let users = &t.ex.access.users;
+    assert!(users.find(b"ann").is_none() && users.find(b"bob").is_some());
 }
 
 #[test]
