@@ -10,6 +10,7 @@ use crate::peers::Credentials;
 use crate::reply::reply;
 use crate::settings::Env;
 use crate::sync_files::SyncFiles;
+use crate::upgrade::Upgrade;
 use holdfast_cluster_bus::{Membership, NodeView};
 use holdfast_executor::config::{self, Config};
 use holdfast_executor::executor::Executor;
@@ -124,7 +125,7 @@ impl Reports {
         node: Option<&BusNode>,
         migration: Option<Migration>,
         is_leaving: bool,
-        finalizes_at: Option<Instant>,
+        upgrade: &Upgrade,
     ) -> Reporter {
         let witness = shards.context.as_ref().filter(|_| env.settings.witness);
         Reporter {
@@ -133,7 +134,8 @@ impl Reports {
             open_bus: node.and_then(BusNode::why_open),
             link_failures: self.link_failures.clone(),
             is_leaving,
-            finalizes_at,
+            finalizes_at: upgrade.timer_end(env),
+            is_new: upgrade.is_new(),
             witness: witness.map(|it| it.server.clone()),
             executor: env.executor.clone(),
             migration,
@@ -159,6 +161,7 @@ pub(crate) struct Reporter {
     link_failures: Vec<LinkFailure>,
     is_leaving: bool,
     finalizes_at: Option<Instant>,
+    is_new: bool,
     witness: Option<RaftServer>,
     executor: ExecutorHandle,
     migration: Option<Migration>,
@@ -193,6 +196,7 @@ impl Reporter {
         let (config, reads_config) = (self.config.clone(), self.reads_config.clone());
         let (executor, migration) = (self.executor.clone(), self.migration.clone());
         let (credentials, is_leaving) = (self.credentials.clone(), self.is_leaving);
+        let is_new = self.is_new;
         let time_left = self.finalizes_at.map(|at| at - Instant::now());
         spawn(async move {
             let disk = disk.await.unwrap_or_default();
@@ -224,6 +228,7 @@ impl Reporter {
             (report.open_bus, report.is_leaving) = (open_bus, is_leaving);
             report.link_failures = link_failures;
             report.logs.extend(witness_logs);
+            report.is_new = is_new;
             report.rollback_edits = edits;
             report.finalizes_in_seconds = time_left.map(|it| it.as_secs());
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);

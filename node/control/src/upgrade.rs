@@ -100,6 +100,11 @@ impl Upgrade {
         self.steps.each_ref().map(|it| it.stage)
     }
 
+    /// Returns whether the node has yet to take the stages of its system.
+    pub fn is_new(&self) -> bool {
+        self.stage().contains(&New)
+    }
+
     pub fn request(&mut self, token: DeferredToken) {
         self.requests.push(token);
     }

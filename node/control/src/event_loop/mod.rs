@@ -272,7 +272,7 @@ impl Control {
             node,
             migration,
             is_leaving,
-            self.upgrade.timer_end(&self.env),
+            &self.upgrade,
         )
     }
 

@@ -55,6 +55,7 @@ impl Executor {
             commit: Some(self.core.host.commit().unwrap_or_default().0.to_owned()),
             is_finalized: Some(self.core.finalized.is_complete()),
             format_level: holdfast_shard::entry::Level::NEWEST.0,
+            is_new: false,
             finalizes_in_seconds: None,
             rollback_edits: None,
             is_derived: false,

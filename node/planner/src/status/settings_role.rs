@@ -13,6 +13,7 @@ pub(super) fn problem(view: &View<'_>) -> Option<Problem> {
         .as_ref()
         .and_then(|it| it.obstacle.as_ref());
     let reason = obstacle.map(|it| format!("{it}. ")).unwrap_or_default();
+    let remedy = format!("{reason}This passes within seconds once all shards respond.");
     if role.is_merged() {
         // Until then, the upgrade has its own note.
         let is_finalized = primary.format_level > 0 && primary.is_finalized == Some(true);
@@ -20,7 +21,7 @@ pub(super) fn problem(view: &View<'_>) -> Option<Problem> {
             Note.problem(
                 "settings_not_converted",
                 "users and settings are not converted yet, so a concurrent change can be lost",
-                format!("{reason}To wait for the conversion: holdfast upgrade finalize HOST:PORT"),
+                remedy,
             )
         });
     }
@@ -31,7 +32,7 @@ pub(super) fn problem(view: &View<'_>) -> Option<Problem> {
                 "{} has not taken over users and settings yet",
                 view.subject(owner)
             ),
-            format!("{reason}This passes within seconds once all shards respond."),
+            remedy,
         )
     })
 }

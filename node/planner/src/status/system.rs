@@ -198,7 +198,7 @@ fn upgrade(view: &View<'_>) -> Option<Problem> {
     let level = levels.max()?;
     let in_state = |state| {
         list_members(view, |it| {
-            it.me.is_durable && it.has_finalized(level) == state
+            it.me.is_durable && !it.is_new && it.has_finalized(level) == state
         })
     };
     let [pending, old, done] = [Some(false), None, Some(true)].map(in_state);

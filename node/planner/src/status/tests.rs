@@ -304,6 +304,11 @@ fn findings_that_a_node_reports() {
         Healthy,
         "bus_open",
     );
+    check(
+        with(|it| (it.is_finalized, it.is_new) = (Some(false), true)),
+        Healthy,
+        "",
+    );
     let status = check(
         with(|it| it.is_finalized = Some(false)),
         Healthy,
