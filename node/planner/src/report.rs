@@ -100,6 +100,8 @@ pub struct NodeReport {
     pub tls_error: Option<String>,
     /// Why the TLS files, which have changed since they were loaded, would not work.
     pub tls_files_error: Option<String>,
+    /// Whether a proxy has a link without TLS to this node.
+    pub has_plain_proxy: bool,
     /// The directives that `CONFIG SET` has changed on this node, and that it has not saved.
     pub unsaved: Vec<String>,
     /// The directives whose password in the node's files no longer works.

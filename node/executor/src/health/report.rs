@@ -94,6 +94,7 @@ impl Executor {
             tls_files_error: self.core.host.tls_files_error(),
             unsaved: unsaved(self),
             stale_passwords: settings::stale_passwords(self),
+            has_plain_proxy: self.forwarding.peers.proxies.has_plain_link(),
             lacks_primaryauth: settings::lacks_primaryauth(self),
             settings_role: self.settings_role(),
             local_users: local_users(self),

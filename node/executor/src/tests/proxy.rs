@@ -61,6 +61,12 @@ fn assert_info(server: &Server, fields: &str) {
 }
 
 #[test]
+fn a_node_reports_a_proxy_without_tls() {
+    let reports = |it: Server| it.nodes[0].t.ex.partial_report().has_plain_proxy;
+    assert!(reports(server("default")) && !reports(Server::new()));
+}
+
+#[test]
 fn keyless_commands_cover_the_whole_cluster_or_are_refused() {
     let mut cluster = cluster();
     assert_info(

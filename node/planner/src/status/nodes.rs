@@ -318,6 +318,18 @@ fn resources(node: &NodeStatus, report: &NodeReport) -> Vec<Problem> {
             "Correct the files. All nodes must trust a new CA before one uses its certificates.",
         ));
     }
+    if report.has_plain_proxy
+        && report
+            .settings
+            .get("tls-cluster")
+            .is_some_and(|it| it == "yes")
+    {
+        found.push(Warning.problem(
+            "proxy_without_tls",
+            format!("a proxy is connected to {name} without TLS, but needs TLS to reconnect"),
+            "Restart the proxies with --tls and the nodes' TLS ports, before any node restarts.",
+        ));
+    }
     if has_data && report.lacks_primaryauth {
         found.push(Note.problem(
             "missing_primaryauth",

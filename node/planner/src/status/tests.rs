@@ -260,6 +260,17 @@ fn placement_and_resources() {
 }
 
 #[test]
+fn a_plain_proxy_is_a_risk_once_the_nodes_need_tls() {
+    for (tls, verdict, kinds) in [("no", Healthy, ""), ("yes", AtRisk, "proxy_without_tls")] {
+        let world = cluster().with_all(|it| {
+            it.has_plain_proxy = true;
+            it.settings.insert("tls-cluster".into(), tls.into());
+        });
+        check(world, verdict, kinds);
+    }
+}
+
+#[test]
 fn findings_that_a_node_reports() {
     let with = |edit: fn(&mut crate::NodeReport)| cluster().with("b1", edit);
     check(with(|it| it.clock_error_ms = -400), Healthy, "");

@@ -228,6 +228,15 @@ fn enable((mut observer, matches): (Observer, ArgMatches)) -> Result<(), String>
     for node in &nodes {
         println!("{}: TLS on port {}", node.name, node.tls_port);
     }
+    if cluster
+        .running()
+        .any(|node| node.reports(|it| it.has_plain_proxy))
+    {
+        eprintln!(
+            "Warning: proxies are connected without TLS, and will need it to reconnect. After this \
+             command, restart them with --tls and the TLS ports, and only then the nodes."
+        );
+    }
     if matches.get_flag("dry-run") {
         return Ok(());
     }

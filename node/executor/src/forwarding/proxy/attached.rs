@@ -37,6 +37,8 @@ struct Attached {
     largest_bytes: u64,
     is_overrun: bool,
     is_stalled: bool,
+    /// Whether the link was opened without `tls-cluster`.
+    is_plain: bool,
     /// What was last reported. `None` until the first sync request, which follows the counts.
     progress: Option<Progress>,
     /// The number of a sync request that has not been answered yet.
@@ -106,6 +108,10 @@ pub(crate) struct Proxies {
 impl Proxies {
     pub fn is_empty(&self) -> bool {
         self.links.is_empty()
+    }
+
+    pub fn has_plain_link(&self) -> bool {
+        self.links.values().any(|it| it.is_plain)
     }
 
     /// The subscriber counts of each proxy.
@@ -219,6 +225,7 @@ impl Forwarding {
             (Type::Attach, _) => {
                 let proxy = proxies.links.entry(link).or_insert_with(|| Attached {
                     reach: link.is_restricted().then(Reach::default),
+                    is_plain: !core.config.yes("tls-cluster"),
                     ..Attached::default()
                 });
                 proxy.wishes = Wishes::decode(body);
