@@ -226,6 +226,7 @@ impl Reporter {
                 topology.add_to(&mut report);
             }
             (report.open_bus, report.is_leaving) = (open_bus, is_leaving);
+            report.lacks_primaryauth &= credentials.fallback().is_none();
             report.link_failures = link_failures;
             report.logs.extend(witness_logs);
             report.is_new = is_new;

@@ -58,11 +58,23 @@ impl std::fmt::Debug for Credentials {
 impl Credentials {
     /// Appends `AUTH` for another node of this cluster, if needed. Returns whether it did.
     pub fn write(&self, out: &mut Vec<u8>) -> bool {
-        let Some(login) = self.links.as_ref().and_then(NodeLinks::substitute_login) else {
+        let substitute = self.links.as_ref().and_then(NodeLinks::substitute_login);
+        let Some(login) = substitute.or_else(|| self.fallback()) else {
             return self.write_configured(out);
         };
         write::command(out, &["AUTH", &login.user, &login.password]);
         true
+    }
+
+    /// Returns the login with `requirepass`, if it stands in for a missing `primaryauth`. Only a
+    /// closed bus ensures that the other node needs a password, and proves its identity first.
+    pub fn fallback(&self) -> Option<holdfast_raft_log::Credentials> {
+        if self.password.is_some() || !self.guard()?.is_closed() {
+            return None;
+        }
+        let mut login = self.links.as_ref()?.default_login()?;
+        login.user = "default".into();
+        Some(login)
     }
 
     /// Returns what opens tunnels. A node without a password may log in with its TLS certificate,

@@ -160,7 +160,8 @@ fn an_acl_file_neither_hides_the_password_nor_restores_access() {
         wait(&mut cluster, &node, "AUTH pw; SET k v", "OK");
         let revoke = "AUTH pw; ACL DELUSER gone; ACL SETUSER shop >new <old";
         let report = "AUTH pw; HOLDFAST REPORT";
-        check(&cluster, &node, report, r#""lacks_primaryauth":true"#);
+        let lacks = format!(r#""lacks_primaryauth":{}"#, durability.ends_with("async"));
+        wait(&mut cluster, &node, report, &lacks);
         check(&cluster, &node, "AUTH pw; CONFIG SET primaryauth pw", "OK");
         check(&cluster, &node, report, r#""lacks_primaryauth":false"#);
         check(&cluster, &node, revoke, "OK");

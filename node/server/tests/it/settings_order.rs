@@ -183,6 +183,33 @@ fn a_lost_node_key_is_replaced_after_a_change_of_the_password() {
 }
 
 #[test]
+fn durable_nodes_move_slots_without_primaryauth() {
+    let mut cluster = Cluster::new().common("durability quorum");
+    let all @ [a, b] = [(); 2].map(|()| cluster.add_node(&["requirepass pw"]));
+    restart(&mut cluster, &all);
+    wait(
+        &mut cluster,
+        &[a],
+        "AUTH pw; CLUSTER ADDSLOTSRANGE 0 16383",
+        "OK",
+    );
+    let meet = format!("AUTH pw; CLUSTER MEET 127.0.0.1 {}", cluster.port(b));
+    check(&cluster, &[a], &meet, "OK");
+    for part in [r#""lacks_primaryauth":false"#, "16383"] {
+        wait(&mut cluster, &all, "AUTH pw; HOLDFAST REPORT", part);
+    }
+    let target = reply(&cluster, b, "AUTH pw; CLUSTER MYID");
+    let migrate = format!("AUTH pw; CLUSTER MIGRATESLOTS SLOTSRANGE 5 5 NODE {target}");
+    wait(&mut cluster, &[a], &migrate, "OK");
+    wait(
+        &mut cluster,
+        &[a],
+        "AUTH pw; CLUSTER GETSLOTMIGRATIONS",
+        "success",
+    );
+}
+
+#[test]
 fn the_role_follows_slot_0() {
     let (mut cluster, all @ [a, b, c]) = three_shards("");
     for (round, (from, to)) in [(a, b), (b, a), (a, c)].into_iter().enumerate() {
