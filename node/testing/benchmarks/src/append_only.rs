@@ -8,7 +8,7 @@ use crate::support::load::{self, while_loaded};
 use crate::support::probe::while_pinged;
 use crate::support::process::proportional_bytes;
 use crate::support::report::{Metric, P99, RATE, Report, millis};
-use crate::support::servers::{NAMES, connect, programs, reports, standalone};
+use crate::support::servers::{NAMES, connect, is_rewritten, programs, reports, standalone};
 use crate::support::{WARM_UP, round_duration, setting, until};
 
 const CONFIG: [&str; 2] = ["appendonly yes", "auto-aof-rewrite-percentage 0"];
@@ -69,13 +69,12 @@ pub fn rewrite(report: &mut Report) {
 
 /// Runs `BGREWRITEAOF` and returns its duration in seconds. Calls `look` on each poll for
 /// completion.
-fn rewrite_once(client: &mut Client, mut look: impl FnMut()) -> f64 {
+pub fn rewrite_once(client: &mut Client, mut look: impl FnMut()) -> f64 {
     let begin = Instant::now();
     client.run("BGREWRITEAOF");
     until(|| {
         look();
-        let mut is_over = |field| reports(client, "persistence", field, "0");
-        is_over("aof_rewrite_in_progress") && is_over("aof_rewrite_scheduled")
+        is_rewritten(client)
     });
     let took = begin.elapsed();
     let is_ok = reports(client, "persistence", "aof_last_bgrewrite_status", "ok");

@@ -6,6 +6,7 @@
 //! variables.
 
 mod append_only;
+mod cloud;
 mod cluster;
 mod commands;
 mod durable;
@@ -24,7 +25,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use support::report::Report;
-use support::{is_wanted, process, progress, selects, setting, setup};
+use support::{is_wanted, isolation, process, progress, selects, setting, setup};
 
 /// The names of one or more parts, and the function that measures them. Parts that share a data set
 /// also share a function, which asks [`is_wanted`] for each.
@@ -38,6 +39,9 @@ const PARTS: &[Parts] = &[
     ("headline/memory", headline::memory),
     ("headline/churn", headline::churn::run),
     ("headline/bgsave", headline::snapshot::run),
+    ("cloud/writes", cloud::writes),
+    ("cloud/stalls", cloud::stalls),
+    ("cloud/snapshots", cloud::snapshots),
     ("large/set", large::rates::durable_set),
     ("large/restart large/pause", large::keys::measure),
     (
@@ -83,7 +87,10 @@ const PARTS: &[Parts] = &[
 ];
 
 fn main() -> ExitCode {
-    if let Err(reason) = check_settings() {
+    let has_cloud = PARTS
+        .iter()
+        .any(|it| selects("cloud", it.0) && is_wanted(it.0));
+    if let Err(reason) = check_settings().and_then(|()| isolation::enter(has_cloud)) {
         eprintln!("{reason}");
         return ExitCode::from(2);
     }
@@ -111,7 +118,14 @@ fn check_settings() -> Result<(), String> {
         let usage = "usage: .ci/bench [GROUP|GROUP/PART]...\n\nThe parts are:";
         return Err(format!("{usage}\n  {}", parts.join("\n  ")));
     }
-    let counts = ["ROUNDS", "MILLIS", "KILLS", "PERCENT", "WRITERS"];
+    let counts = [
+        "ROUNDS",
+        "MILLIS",
+        "KILLS",
+        "PERCENT",
+        "WRITERS",
+        "MEGABYTES",
+    ];
     match counts.iter().find(|name| setting(name, 1) == 0) {
         Some(name) => Err(format!("{name} must be at least 1")),
         None => Ok(()),

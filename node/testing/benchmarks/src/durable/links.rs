@@ -114,6 +114,13 @@ fn fail_over<S: Store>(store: &mut S) -> Duration {
 /// Starts a durable server whose nodes reach each other only through relays.
 pub fn holdfast(round_trip: Duration) -> Cluster {
     let mut cluster = new_cluster();
+    plan_holdfast(&mut cluster, round_trip);
+    cluster.start_all();
+    cluster
+}
+
+/// Adds the nodes of [`holdfast`] without starting them.
+pub fn plan_holdfast(cluster: &mut Cluster, round_trip: Duration) {
     let nodes = cluster.plan_durable_server();
     let addresses = nodes.map(|node| {
         let relay = relay::delayed(cluster.cluster_port(node), round_trip);
@@ -127,8 +134,6 @@ pub fn holdfast(round_trip: Duration) -> Cluster {
         );
         cluster.configure(node, &format!("durable-nodes {}", addresses.join(" ")));
     }
-    cluster.start_all();
-    cluster
 }
 
 impl Store for Cluster {

@@ -5,7 +5,7 @@ pub mod changes;
 mod etcd;
 pub mod links;
 pub mod rates;
-mod relay;
+pub mod relay;
 pub mod replica_reads;
 
 use std::time::{Duration, Instant};

@@ -2,11 +2,19 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use crate::support::harness::cluster::free_port;
+
+static BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the number of bytes that all relays have delayed.
+pub fn bytes() -> u64 {
+    BYTES.load(Ordering::Relaxed)
+}
 
 /// Returns a local port that leads to `target` with the given round-trip time. The relay runs until
 /// the program exits. Without a delay, returns `target` itself.
@@ -48,6 +56,7 @@ fn copy(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<(
     });
     for (due, chunk) in chunks {
         sleep(due.saturating_duration_since(Instant::now()));
+        BYTES.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         if to.write_all(&chunk).is_err() {
             break;
         }

@@ -12,7 +12,7 @@ use holdfast_bench::report::grouped;
 use crate::support::data_sets::{DATA_SETS, bytes_each, durable_set, keys};
 use crate::support::harness::client::encode;
 use crate::support::report::{CPU, Metric, P99, RATE, Report};
-use crate::support::servers::{self, Pair, connect, new_cluster, pids, redis_server, standalone};
+use crate::support::servers::{self, Pair, new_cluster, pids, redis_server, standalone};
 use crate::support::{load, round_duration, setting};
 
 /// The names of the [`programs`].
@@ -69,10 +69,7 @@ pub fn durable(report: &mut Report) {
     let pairs = others.map(|program| {
         let pair = Pair::start(program, &["appendonly yes", "appendfsync always"]);
         pair.link();
-        // A new replica receives no writes until its first periodic acknowledgement.
-        let mut client = connect(pair.ports()[0]);
-        client.ok("SET key:0 0");
-        assert_eq!(client.ask("WAIT 1 0"), "1");
+        servers::wait_streaming(pair.ports());
         pair
     });
     let set = load::encoded(durable_set);

@@ -1,6 +1,7 @@
 //! What the parts share: settings, servers, loads, data sets and reports.
 
 pub mod data_sets;
+pub mod isolation;
 pub mod load;
 pub mod pipe;
 pub mod probe;

@@ -96,6 +96,21 @@ pub fn wait_linked(replica: u16) {
     until(|| reports(&mut client, "replication", "master_link_status", "up"));
 }
 
+/// Returns whether no rewrite of the append-only file is scheduled or running.
+pub fn is_rewritten(client: &mut Client) -> bool {
+    let mut is_over = |field| reports(client, "persistence", field, "0");
+    is_over("aof_rewrite_scheduled") && is_over("aof_rewrite_in_progress")
+}
+
+/// Waits until a new replica receives and logs writes, which follows its first periodic
+/// acknowledgement and a rewrite of its append-only file.
+pub fn wait_streaming(ports: [u16; 2]) {
+    let [mut primary, mut replica] = ports.map(connect);
+    primary.ok("SET key:0 0");
+    assert_eq!(primary.ask("WAIT 1 0"), "1");
+    until(|| is_rewritten(&mut replica));
+}
+
 /// Two standalone servers: a primary and its replica.
 pub struct Pair {
     pub cluster: Cluster,

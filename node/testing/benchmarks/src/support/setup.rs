@@ -19,6 +19,7 @@ pub fn print() {
         ("CPU", Some(format!("{cores} cores, {cpu}"))),
         ("memory", memory),
         ("kernel", output("uname", &["-sr"])),
+        ("congestion control", super::isolation::congestion_control()),
         (
             "file system",
             output("findmnt", &["-no", "FSTYPE", "-T", "."]),
