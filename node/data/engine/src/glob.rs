@@ -7,7 +7,20 @@ const STARS_MAX: usize = 1000;
 /// Returns whether `text` matches `pattern`. Supports `*`, `?`, `[abc]`, `[^a-c]`, and `\` as an
 /// escape character.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    glob(pattern, text, false)
+    // Most patterns start with a literal prefix, which rules out most texts.
+    let mut at = 0;
+    while let Some(&literal) = pattern.get(at).filter(|b| is_literal(**b)) {
+        if text.get(at) != Some(&literal) {
+            return false;
+        }
+        at += 1;
+    }
+    glob(&pattern[at..], &text[at..], false)
+}
+
+#[inline]
+fn is_literal(byte: u8) -> bool {
+    !matches!(byte, b'*' | b'?' | b'[' | b'\\')
 }
 
 /// Like [`matches()`], but ignores ASCII case.
@@ -50,6 +63,13 @@ fn glob(pattern: &[u8], text: &[u8], nocase: bool) -> bool {
             }
             (None, Some((star, swallowed))) => {
                 *swallowed += 1;
+                let next = pattern[*star];
+                if !nocase && is_literal(next) {
+                    *swallowed += text[*swallowed..]
+                        .iter()
+                        .take_while(|c| **c != next)
+                        .count();
+                }
                 (p, t) = (*star, *swallowed);
             }
             (None, None) => return false,

@@ -64,7 +64,7 @@ pub(crate) fn admits(core: &Core, bytes: usize) -> bool {
 }
 
 /// Returns whether a client's command, or the transaction that it ends, must not start.
-#[inline]
+#[inline(always)]
 pub(crate) fn refuses(core: &Core, id: ConnId, entry: &Entry) -> bool {
     match entry.special {
         Special::Exec => is_short(core) && is_any_queued(core, id, |it| needs_memory(core, it)),

@@ -98,7 +98,7 @@ struct Client {
 // apply only in a rare state.
 impl Executor {
     /// Executes a client's command, unless one of the stages ends the attempt.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn checked(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
         if let Continue(may_block) = self.run_stages(id, entry, argv) {
             self.run(id, entry, argv, may_block);
@@ -444,7 +444,8 @@ impl Executor {
     fn wait_for_data(&mut self, Attempt { id, entry, argv }: Attempt<'_>) -> ControlFlow<()> {
         let waits = self.core.engine.has_snapshots()
             && persistence::waits_for_snapshot(self, id, entry, argv)
-            || self.migrate.throttles()
+            || self.migrate.exports_slots()
+                && self.migrate.throttles()
                 && crate::migration::waits_for_target(self, id, entry, argv)
             || self.core.engine.derives() && search::waits_for_derived(self, id, entry, argv)
             || self.core.shard.gated && durability::logs_first(self, id, entry, argv);

@@ -216,6 +216,24 @@ impl<V: HeapSize> IdMap<V> {
         elements.map(|(id, v)| (*id, v))
     }
 
+    /// Iterates over the elements with IDs from `start` to `end` whose values are `wanted`.
+    pub fn select(
+        &self,
+        start: StreamId,
+        end: StreamId,
+        wanted: impl Fn(&V) -> bool + Copy,
+    ) -> impl Iterator<Item = (StreamId, &V)> {
+        let Pos { chunk, mut at } = self.locate(start);
+        (self.chunks.range(chunk..))
+            .take_while(move |c| c[0].0 <= end)
+            .flat_map(move |c| {
+                c.range(std::mem::take(&mut at)..)
+                    .filter(move |(_, v)| wanted(v))
+            })
+            .take_while(move |(id, _)| *id <= end)
+            .map(|(id, v)| (*id, v))
+    }
+
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (StreamId, &V)> {
         self.chunks
             .iter()

@@ -416,9 +416,8 @@ impl ListValue {
                         && (finder.get_or_insert_with(|| Finder::new(needle.bytes())))
                             .find(lp.as_bytes())
                             .is_none();
-                    let end = if is_ruled_out { passed } else { examined_max };
-                    let mut matches = (passed..end).zip(lp.matches(&needle, reverse));
-                    if matches.any(|(nth, is_match)| is_match && !report(nth)) {
+                    let (limit, found) = (examined_max - passed, &mut |nth| report(passed + nth));
+                    if !is_ruled_out && !lp.each_match(&needle, reverse, limit, found) {
                         return;
                     }
                     passed += lp.len();

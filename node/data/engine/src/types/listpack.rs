@@ -363,6 +363,20 @@ pub(super) fn decode(b: &[u8]) -> Option<(Elem<'_>, usize)> {
     }
 }
 
+/// Returns the position after the entry at `at`.
+#[inline(always)]
+fn entry_end(buf: &[u8], at: usize) -> usize {
+    match buf[at] {
+        b @ 0x80..=0xbf => at + 2 + usize::from(b) - 0x80,
+        0..=0x7f => at + 2,
+        0xc0..=0xdf => at + 3,
+        _ => {
+            let (_, n) = decode(&buf[at..]).expect("listpack position");
+            at + n + backlen_size(n)
+        }
+    }
+}
+
 impl Listpack {
     pub fn new() -> Self {
         let mut buf = PackedBytes::default();
@@ -459,15 +473,7 @@ impl Listpack {
     /// Returns the position after the entry at `at`.
     #[inline(always)]
     fn after(&self, at: usize) -> usize {
-        match self.buf[at] {
-            b @ 0x80..=0xbf => at + 2 + usize::from(b) - 0x80,
-            0..=0x7f => at + 2,
-            0xc0..=0xdf => at + 3,
-            _ => {
-                let (_, n) = decode(&self.buf[at..]).expect("listpack position");
-                at + n + backlen_size(n)
-            }
-        }
+        entry_end(&self.buf, at)
     }
 
     /// Returns the position after `n` entries starting at `at`, or the end if there are fewer.
@@ -565,19 +571,28 @@ impl Listpack {
         }
     }
 
-    /// Yields for each element whether it is `needle`, starting from the last if `reverse` is set.
-    #[inline]
-    pub(super) fn matches(&self, needle: &Needle<'_>, reverse: bool) -> impl Iterator<Item = bool> {
+    /// Compares up to `limit` elements with `needle`, starting at the tail if `reverse`. For each
+    /// match, calls `found` with the number of elements passed. Returns `false` as soon as it does.
+    pub(super) fn each_match(
+        &self,
+        needle: &Needle<'_>,
+        reverse: bool,
+        limit: usize,
+        found: &mut dyn FnMut(usize) -> bool,
+    ) -> bool {
+        let buf = self.as_bytes();
         let mut at = if reverse { self.end() } else { HEADER };
-        std::iter::from_fn(move || {
+        for nth in 0..limit.min(self.len()) {
             let (start, end) = match reverse {
-                true => (self.prev(at)?, at),
-                false if at < self.end() => (at, self.after(at)),
-                false => return None,
+                true => (self.prev(at).expect("below the length"), at),
+                false => (at, entry_end(buf, at)),
             };
+            if needle.is_at(buf, start, end) && !found(nth) {
+                return false;
+            }
             at = if reverse { start } else { end };
-            Some(needle.is_at(&self.buf, start, end))
-        })
+        }
+        true
     }
 
     /// Returns `true` if there is a duplicate among every `stride`-th element.

@@ -376,8 +376,7 @@ fn xpending(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         },
     };
     let (start, end) = ids.into_inner();
-    let wanted =
-        |(_, pending): &(StreamId, Pending)| idle == 0 || pending.is_idle_for(idle, now_ms);
+    let wanted = move |pending: &Pending| idle == 0 || pending.is_idle_for(idle, now_ms);
     reply::counted(&mut call.reply, 0, |out| {
         let write = |(id, pending): (StreamId, Pending)| {
             out.array(4);
@@ -388,22 +387,17 @@ fn xpending(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             out.int(pending.deliveries as i64);
         };
         match own {
-            None => {
-                let all = group.pending();
-                all.iter_from(all.lower_bound(start))
-                    .take_while(|(id, _)| *id <= end)
-                    .map(|(id, p)| (id, *p))
-                    .filter(wanted)
-                    .take(count)
-                    .map(write)
-                    .count()
-            }
+            None => (group.pending().select(start, end, wanted))
+                .map(|(id, pending)| (id, *pending))
+                .take(count)
+                .map(write)
+                .count(),
             Some(consumer) => {
                 let ids = &consumer.pending;
                 ids.iter_from(ids.lower_bound(start))
                     .take_while(|(id, ())| *id <= end)
                     .filter_map(|(id, ())| Some((id, *group.pending().get(id)?)))
-                    .filter(wanted)
+                    .filter(|(_, pending)| wanted(pending))
                     .take(count)
                     .map(write)
                     .count()

@@ -193,7 +193,7 @@ impl Stats {
     }
 
     /// Records `calls` executions of a command, each of which took `took_ns`.
-    #[inline]
+    #[inline(always)]
     pub fn executed(&mut self, id: u16, calls: u64, took_ns: u64, tracking: bool) {
         self.commands += calls;
         if let Some(c) = self.per_command.get_mut(usize::from(id)) {

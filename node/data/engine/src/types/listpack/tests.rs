@@ -183,8 +183,16 @@ fn searches_match_a_plain_scan() {
             let at = index_of(s).map(|i| positions[i]);
             assert_eq!(lp.find(s, lp.first(), stride), at);
             let plain = model.iter().map(|it| it == s);
-            assert!(lp.matches(&Needle::of(s), false).eq(plain.clone()));
-            assert!(lp.matches(&Needle::of(s), true).eq(plain.rev()));
+            let matches = |reverse| {
+                let mut matches = vec![false; model.len()];
+                lp.each_match(&Needle::of(s), reverse, usize::MAX, &mut |nth| {
+                    matches[nth] = true;
+                    true
+                });
+                matches
+            };
+            assert!(plain.clone().eq(matches(false)));
+            assert!(plain.rev().eq(matches(true)));
             if wanted.insert(Elem::Str(s)) {
                 expected.push(at.map(|at| lp.next(at).unwrap_or(lp.end())));
             }
