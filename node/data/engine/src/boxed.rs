@@ -35,9 +35,17 @@ pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static 
     /// Whether values refer to other keys by name, so that renaming one key can modify another.
     const LINKS_KEYS: bool = false;
 
-    /// Whether `clone` is quick, because the copies share their parts until these change. Writes to
-    /// a large value then continue while a snapshot saves such a copy.
+    /// Whether [`freeze`](Self::freeze) is quick, because the copies share their parts until these
+    /// change. Writes to a large value then continue while a snapshot saves such a copy.
     const SHARES_PARTS: bool = false;
+
+    /// Returns a copy for snapshots. It only has to support [`Content`] and serialization.
+    fn freeze(&mut self) -> Self {
+        self.clone()
+    }
+
+    /// Undoes what `freeze` has done to this value, in steps, once the copy has been dropped.
+    fn thaw(&mut self, _mover: &mut Mover) {}
 
     /// Returns whether this value refers to another key. A command that adds the first such
     /// reference to a stored value must call [`Engine::note_link`].
@@ -181,6 +189,14 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn copy(&self) -> Box<dyn BoxedValue> {
         Box::new(self.clone())
+    }
+
+    fn frozen_copy(&mut self) -> Box<dyn BoxedValue> {
+        Box::new(self.freeze())
+    }
+
+    fn thaw_parts(&mut self, mover: &mut Mover) {
+        self.thaw(mover);
     }
 
     fn relocated(mut self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue> {

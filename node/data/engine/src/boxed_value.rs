@@ -20,6 +20,14 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
 
     fn copy(&self) -> Box<dyn BoxedValue>;
 
+    /// See [`BoxedType::freeze`](crate::boxed::BoxedType::freeze).
+    fn frozen_copy(&mut self) -> Box<dyn BoxedValue> {
+        self.copy()
+    }
+
+    /// See [`BoxedType::thaw`](crate::boxed::BoxedType::thaw).
+    fn thaw_parts(&mut self, _mover: &mut Mover) {}
+
     /// Moves the allocations that `mover` selects, including the box.
     fn relocated(self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue>;
 

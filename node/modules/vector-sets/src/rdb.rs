@@ -15,6 +15,7 @@
 use std::sync::Arc;
 
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
+use holdfast_heap::Mover;
 use holdfast_vector::Graph;
 
 use crate::code::{Coding, DIMS_MAX, Quantization, float_bytes, floats};
@@ -36,6 +37,15 @@ const LEVEL_MAX: u64 = 16;
 impl BoxedType for VectorSet {
     const NAME: &'static str = "vectorset";
     const VERSION: u16 = 0;
+    const SHARES_PARTS: bool = true;
+
+    fn freeze(&mut self) -> Self {
+        self.share()
+    }
+
+    fn thaw(&mut self, mover: &mut Mover) {
+        self.relocate_parts(mover);
+    }
 
     /// The cursor `from` counts the parts of the matrix first, and then the elements.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use holdfast_engine::Content;
 use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
-use holdfast_engine::types::chunked::Chunked;
+use holdfast_engine::types::part::HeapSize;
+use holdfast_engine::types::part_vec::PartVec;
 use holdfast_heap::{Mover, Relocate};
 use holdfast_vector::{Graph, Metric, Options, Scratch};
 
@@ -54,6 +55,8 @@ pub struct Element {
     range: f32,
 }
 
+impl HeapSize for Element {}
+
 /// A vector set. It is never empty while it is the value of a key.
 #[derive(Clone, Debug)]
 pub struct VectorSet {
@@ -66,9 +69,9 @@ pub struct VectorSet {
     pub watches: Watches,
     graph: Graph,
     /// The elements, stored densely so that one can be picked at random.
-    elements: Chunked<Element>,
+    elements: PartVec<Element, 128>,
     /// Maps each node id in use to its index in `elements`.
-    indexes: Chunked<u32>,
+    indexes: PartVec<u32, 1024>,
     places: BTreeMap<Arc<[u8]>, u32>,
     with_attributes: usize,
     /// The total size of all names and attributes.
@@ -90,8 +93,8 @@ impl VectorSet {
                 links: m.min(LINKS_MAX),
                 ..Options::new(coding.dims, Metric::InnerProduct, format)
             }),
-            elements: Chunked::default(),
-            indexes: Chunked::default(),
+            elements: PartVec::new(),
+            indexes: PartVec::new(),
             places: BTreeMap::new(),
             with_attributes: 0,
             text_bytes: 0,
@@ -103,14 +106,40 @@ impl VectorSet {
         self.elements.len()
     }
 
+    /// Returns a copy that shares this set's memory, and supports neither lookups nor searches.
+    pub fn share(&mut self) -> VectorSet {
+        VectorSet {
+            projection: self.projection.clone(),
+            watches: Watches::default(),
+            graph: self.graph.freeze(),
+            elements: self.elements.share(),
+            indexes: self.indexes.share(),
+            places: BTreeMap::new(),
+            ..*self
+        }
+    }
+
+    /// Relocates the fields that [`share`](Self::share) has shared.
+    pub fn relocate_parts(&mut self, mover: &mut Mover) {
+        let VectorSet {
+            projection,
+            graph,
+            elements,
+            indexes,
+            ..
+        } = self;
+        mover.parts(&mut [projection, graph, elements, indexes]);
+    }
+
     /// Moves an element's name, which it shares with `places`.
     fn relocate_name(&mut self, index: usize, mover: &mut Mover) {
-        let name = &mut self.elements[index].name;
+        let name = &self.elements[index].name;
         if (mover.unshares() || mover.selects(&**name))
             && let Some(place) = self.places.remove(name)
         {
-            *name = Arc::from(&**name);
+            let name: Arc<[u8]> = Arc::from(&**name);
             self.places.insert(name.clone(), place);
+            self.elements[index].name = name;
         }
     }
 
@@ -200,9 +229,9 @@ impl VectorSet {
     fn enter(&mut self, name: Arc<[u8]>, attributes: Box<[u8]>, code: &Code<'_>, place: u32) {
         self.watches.on_change(place);
         let index = self.len() as u32;
-        match self.indexes.get_mut(place as usize) {
-            Some(old) => *old = index,
-            None => self.indexes.push(index),
+        match (place as usize) < self.indexes.len() {
+            true => self.indexes[place as usize] = index,
+            false => self.indexes.push(index),
         }
         self.attributes_len_max = self.attributes_len_max.max(attributes.len());
         self.text_bytes += name.len() + attributes.len();
@@ -309,11 +338,11 @@ impl Content for VectorSet {
     }
 
     fn discard(&mut self, elements: usize) -> bool {
-        if self.elements.is_empty() {
+        if self.elements.is_empty() && self.places.is_empty() {
             return self.graph.discard(elements);
         }
-        for _ in 0..elements.min(self.len()) {
-            self.elements.pop();
+        self.elements.discard(elements);
+        for _ in 0..elements.min(self.places.len()) {
             self.places.pop_last();
         }
         true
@@ -361,14 +390,7 @@ impl Relocate for VectorSet {
             if self.len() <= COMPACTED_MAX && self.places.values().any(|it| mover.selects(it)) {
                 self.places = self.places.clone();
             }
-            let VectorSet {
-                projection,
-                graph,
-                elements,
-                indexes,
-                ..
-            } = self;
-            mover.parts(&mut [projection, graph, elements, indexes]);
+            self.relocate_parts(mover);
         });
     }
 }

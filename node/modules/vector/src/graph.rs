@@ -3,6 +3,7 @@
 mod repair;
 mod saved;
 mod stepwise;
+mod uppers;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use crate::{Metric, Options, Query};
 
 pub use saved::{Restorer, Unclaimed};
 pub use stepwise::Search;
+use uppers::Uppers;
 
 /// An HNSW index. Each vector is identified by the node id (`place`) that insertion assigns to it.
 /// Mapping names to ids is up to the caller.
@@ -28,7 +30,7 @@ pub struct Graph {
     pub(crate) nodes: Nodes,
     /// The upper-level links of the nodes that have any. Each level has a link count followed by a
     /// fixed number of link slots.
-    uppers: Vec<Vec<u32>>,
+    uppers: Uppers,
     free_uppers: Vec<u32>,
     /// Node ids available for reuse.
     free: Vec<u32>,
@@ -104,11 +106,21 @@ impl Graph {
             kernel: Kernel::new(format, metric),
             nodes: Nodes::new(format.words(dims), links * 2),
             options,
-            uppers: Vec::new(),
+            uppers: Uppers::default(),
             free_uppers: Vec::new(),
             free: Vec::new(),
             tops: BTreeSet::new(),
             retired: repair::Retired::default(),
+        }
+    }
+
+    /// Returns a copy that shares this graph's memory. Its nodes and links can be read, but it cannot
+    /// be searched. Relocating this graph after the copy has been dropped ends the sharing.
+    pub fn freeze(&mut self) -> Graph {
+        Graph {
+            nodes: self.nodes.share(),
+            uppers: self.uppers.clone(),
+            ..Graph::new(self.options)
         }
     }
 

@@ -20,6 +20,7 @@
 //! # Ok::<(), &str>(())
 //! ```
 
+mod block;
 mod codes;
 mod graph;
 mod kernels;

@@ -8,6 +8,7 @@
 //! `state` holds the link count, the node's level, and whether the node is in use or retired.
 //! `upper` locates the upper-level links, which about one node in sixteen has.
 
+use crate::block::Block;
 use crate::pages::{LINE, Pages, prefetch};
 
 /// Word offsets of the fields that follow a node's code.
@@ -28,7 +29,7 @@ const BLOCK: usize = 1 << 21;
 pub(crate) struct Nodes {
     /// The first block grows by reallocation until it is full. The others are allocated at full
     /// size and never move.
-    blocks: Vec<Pages>,
+    blocks: Vec<Block>,
     /// The base-2 logarithm of the number of nodes in a full block.
     shift: u32,
     code: usize,
@@ -58,6 +59,12 @@ impl Nodes {
         self.len * self.stride * size_of::<u32>()
     }
 
+    /// Returns a copy that shares the blocks.
+    pub(crate) fn share(&mut self) -> Nodes {
+        let blocks = self.blocks.iter_mut().map(Block::share).collect();
+        Nodes { blocks, ..*self }
+    }
+
     /// Frees the last block and returns whether more remain. No node may be read afterwards.
     pub(crate) fn discard(&mut self) -> bool {
         self.blocks.pop();
@@ -67,7 +74,7 @@ impl Nodes {
     /// Returns how many bytes the next [`grow`](Self::grow) allocates.
     pub(crate) fn growth(&self) -> usize {
         let full = self.stride << self.shift;
-        let words = match self.blocks.last() {
+        let words = match self.blocks.last().map(Block::base) {
             None => self.stride,
             Some(last) if last.len() < full && last.has_room(self.stride) => 0,
             Some(last) => (last.len() * 2).min(full),
@@ -80,25 +87,25 @@ impl Nodes {
         let full = self.stride << self.shift;
         if self.len == self.blocks.len() << self.shift {
             let first = if self.len == 0 { self.stride } else { full };
-            self.blocks.push(Pages::with_capacity(first));
+            self.blocks.push(Block::new(Pages::with_capacity(first)));
         }
-        let last = self.blocks.len() - 1;
-        if !self.blocks[last].has_room(self.stride) {
+        let last = self.blocks[self.len >> self.shift].make_owned();
+        if !last.has_room(self.stride) {
             // Only the first block starts below its full size.
-            let mut larger = Pages::with_capacity((self.blocks[last].len() * 2).min(full));
-            larger.copy(&self.blocks[last]);
-            self.blocks[last] = larger;
+            let mut larger = Pages::with_capacity((last.len() * 2).min(full));
+            larger.copy(last);
+            *last = larger;
         }
-        self.blocks[last].extend(self.stride);
+        last.extend(self.stride);
         self.len += 1;
         u32::try_from(self.len - 1).expect("fewer than 2^32 nodes")
     }
 
     #[inline]
     pub(crate) fn get(&self, place: u32) -> Node<'_> {
-        let (block, at) = self.find(place);
+        let (block, index) = self.find(place);
         Node {
-            words: &self.blocks[block][at..at + self.stride],
+            words: self.blocks[block].node(index, self.stride),
             code: self.code,
         }
     }
@@ -107,12 +114,12 @@ impl Nodes {
     fn find(&self, place: u32) -> (usize, usize) {
         let place = place as usize;
         let within = place & ((1 << self.shift) - 1);
-        (place >> self.shift, within * self.stride)
+        (place >> self.shift, within)
     }
 
     fn rest_mut(&mut self, place: u32) -> &mut [u32] {
-        let (block, at) = self.find(place);
-        &mut self.blocks[block][at + self.code..at + self.stride]
+        let (block, index) = self.find(place);
+        &mut self.blocks[block].node_mut(index, self.stride)[self.code..]
     }
 
     /// Stores a vector in a node, without links, and marks the node as in use.
@@ -123,8 +130,8 @@ impl Nodes {
         (scale, bias): (f32, f32),
         (level, upper): (usize, u32),
     ) {
-        let (block, at) = self.find(place);
-        self.blocks[block][at..at + self.code].copy_from_slice(code);
+        let (block, index) = self.find(place);
+        self.blocks[block].node_mut(index, self.stride)[..self.code].copy_from_slice(code);
         let rest = self.rest_mut(place);
         rest[SCALE] = scale.to_bits();
         rest[BIAS] = bias.to_bits();

@@ -14,7 +14,7 @@ pub(crate) const LINE: usize = 16;
 struct Line([u32; LINE]);
 
 /// A cache-line-aligned buffer of words.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Pages {
     lines: Vec<Line>,
 }
@@ -39,6 +39,10 @@ impl Pages {
         let lines: Vec<Line> = Vec::with_capacity(words.div_ceil(LINE));
         advise(&lines, Advice::LinuxHugepage);
         Pages { lines }
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.lines.capacity() * LINE
     }
 
     pub(crate) fn has_room(&self, words: usize) -> bool {

@@ -8,8 +8,8 @@
 //! Otherwise the collection is not frozen. If the room disappears later, writes to large collections
 //! wait, and one that cannot wait [ends the snapshots](super::overflow) that hold frozen copies.
 //!
-//! A module value is frozen by cloning it. It does not report the parts that it copies, so its whole
-//! size is reserved, and exempt from `maxmemory`, until the clone has been freed.
+//! A module value does not report the parts that it copies, so its whole
+//! size is reserved, and exempt from `maxmemory`, until the frozen copy has been freed.
 //!
 //! Once the copies are freed, the collection is *thawed*: its remaining parts lose the indirection and
 //! the memory that sharing has added.
@@ -70,7 +70,7 @@ fn frozen_copy(value: ValueMut<'_>, meter: &Meter) -> Value {
             Value::Hash(HashValue::Table(PackedBox::new(it.freeze(meter))))
         }
         ValueMut::Stream(it) => Value::Stream(Box::new(it.freeze(meter))),
-        ValueMut::Boxed(it) => Value::Boxed(it.copy()),
+        ValueMut::Boxed(it) => Value::Boxed(it.frozen_copy()),
         _ => unreachable!("the value is divisible"),
     }
 }
@@ -159,10 +159,10 @@ impl FrozenMemory {
         {
             self.total.bytes -= size.bytes;
             self.total.medium_bytes -= size.medium_bytes;
-            if let Some(reservation) = reservation {
-                return self.released.push(discarded((value, reservation)));
-            }
-            self.released.push(value);
+            self.released.push(match reservation {
+                Some(reservation) => discarded((value, reservation)),
+                None => value,
+            });
             self.thawing.push_back((item.db, item.slot, item.key));
         }
     }
@@ -191,7 +191,8 @@ impl Snapshots {
             Some(ValueMut::Zset(it)) => it.relocate(mover),
             Some(ValueMut::Hash(it)) => it.relocate(mover),
             Some(ValueMut::Stream(it)) => it.relocate(mover),
-            Some(ValueMut::Str | ValueMut::Boxed(_)) | None => {}
+            Some(ValueMut::Boxed(it)) => it.thaw_parts(mover),
+            Some(ValueMut::Str) | None => {}
         }
         if !mover.has_stopped() {
             thawing.pop_front();

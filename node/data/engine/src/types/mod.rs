@@ -26,7 +26,7 @@ pub mod listpack;
 pub mod packed;
 mod packed_table;
 pub mod part;
-mod part_vec;
+pub mod part_vec;
 pub mod rebuild;
 pub mod record_segment;
 pub mod record_table;

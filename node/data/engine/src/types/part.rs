@@ -28,7 +28,7 @@ struct Counts {
     reserved_bytes: AtomicUsize,
 }
 
-/// Counts towards [`Meter::bytes`] until it is dropped.
+/// Counts towards [`Meter::bytes`], and as one frozen part, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     meter: Meter,
@@ -38,6 +38,7 @@ pub(crate) struct Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.meter.0.reserved_bytes.fetch_sub(self.bytes, Relaxed);
+        self.meter.0.frozen_handles.fetch_sub(1, Relaxed);
     }
 }
 
@@ -45,6 +46,7 @@ impl Meter {
     /// Accounts in advance for parts that are copied without notice.
     pub fn reserve(&self, bytes: usize) -> Reservation {
         self.0.reserved_bytes.fetch_add(bytes, Relaxed);
+        self.0.frozen_handles.fetch_add(1, Relaxed);
         let meter = self.clone();
         Reservation { meter, bytes }
     }
@@ -84,6 +86,7 @@ pub trait HeapSize: Clone {
 
 impl HeapSize for () {}
 impl HeapSize for u8 {}
+impl HeapSize for u32 {}
 impl HeapSize for u64 {}
 
 impl HeapSize for Box<[u8]> {

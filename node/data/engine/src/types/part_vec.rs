@@ -6,20 +6,28 @@ use holdfast_heap::{Mover, Relocate};
 
 use super::part::{HeapSize, Meter, Part};
 
-/// Number of elements per part. More make freezing faster, and the first write to a part slower.
-const PART_LEN: usize = 16;
-
-/// All parts except the last are full, and none is empty.
+/// All parts except the last are full, and none is empty. Longer parts make freezing faster, and
+/// the first write to a part slower.
 #[derive(Clone, Debug)]
-pub(super) struct PartVec<T: HeapSize>(Vec<Part<Vec<T>>>);
+pub struct PartVec<T: HeapSize, const PART_LEN: usize = 16>(Vec<Part<Vec<T>>>);
 
-impl<T: HeapSize> PartVec<T> {
+impl<T: HeapSize, const PART_LEN: usize> Default for PartVec<T, PART_LEN> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T: HeapSize, const PART_LEN: usize> PartVec<T, PART_LEN> {
     pub fn new() -> Self {
         PartVec(Vec::new())
     }
 
     pub fn len(&self) -> usize {
         (self.0.last()).map_or(0, |last| (self.0.len() - 1) * PART_LEN + last.len())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub fn get(&self, at: usize) -> Option<&T> {
@@ -38,12 +46,14 @@ impl<T: HeapSize> PartVec<T> {
         }
     }
 
-    /// Drops the element at `at`, and moves the last element into its position.
-    pub fn swap_remove(&mut self, at: usize) {
+    /// Removes the element at `at`, and moves the last element into its position.
+    pub fn swap_remove(&mut self, at: usize) -> T {
         let last = self.0.last_mut().and_then(|part| part.pop());
         self.0.pop_if(|part| part.is_empty());
-        if at != self.len() {
-            self[at] = last.expect("index out of bounds");
+        let last = last.expect("index out of bounds");
+        match at == self.len() {
+            true => last,
+            false => std::mem::replace(&mut self[at], last),
         }
     }
 
@@ -59,12 +69,17 @@ impl<T: HeapSize> PartVec<T> {
         most
     }
 
-    pub fn freeze(&mut self, meter: &Meter) -> Self {
+    /// Returns a copy that shares all parts, for a value whose memory the snapshot has reserved.
+    pub fn share(&mut self) -> Self {
+        self.freeze(&Meter::default())
+    }
+
+    pub(super) fn freeze(&mut self, meter: &Meter) -> Self {
         PartVec(self.0.iter_mut().map(|it| it.share(meter)).collect())
     }
 }
 
-impl<T: HeapSize> Index<usize> for PartVec<T> {
+impl<T: HeapSize, const PART_LEN: usize> Index<usize> for PartVec<T, PART_LEN> {
     type Output = T;
 
     #[inline]
@@ -73,13 +88,13 @@ impl<T: HeapSize> Index<usize> for PartVec<T> {
     }
 }
 
-impl<T: HeapSize> IndexMut<usize> for PartVec<T> {
+impl<T: HeapSize, const PART_LEN: usize> IndexMut<usize> for PartVec<T, PART_LEN> {
     fn index_mut(&mut self, at: usize) -> &mut T {
         &mut self.0[at / PART_LEN][at % PART_LEN]
     }
 }
 
-impl<T: HeapSize + Relocate> Relocate for PartVec<T> {
+impl<T: HeapSize + Relocate, const PART_LEN: usize> Relocate for PartVec<T, PART_LEN> {
     fn relocate(&mut self, mover: &mut Mover) {
         self.0.relocate(mover);
     }

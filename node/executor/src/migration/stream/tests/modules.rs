@@ -81,6 +81,15 @@ fn sketches_and_series_change_while_they_are_sent() {
 }
 
 #[test]
+fn a_vector_set_changes_while_it_is_sent() {
+    let add = |n: u32| format!("VADD t VALUES 2 {n} 9 e{n} EF 8 SETATTR {n:x<4000}");
+    let source = node_after(&Vec::from_iter((0..300).map(add)).join(","));
+    let (first, second) = (add(300), add(301));
+    let writes = format!("VREM t e200,VSETATTR t e250 1,{first},{second}");
+    migrate(source, &writes, true);
+}
+
+#[test]
 fn a_document_changes_while_it_is_sent() {
     let members = (0..400).map(|n| format!(r#"" ~/'{n}]\u0000\\":[1.50,"{n:x<700}"]"#));
     let object = format!("{{{}}}", Vec::from_iter(members).join(","));
