@@ -342,6 +342,18 @@ impl Replica {
         self.units.bytes()
     }
 
+    /// Returns a large chunk of imported keys that `entry`, the next one, will probably load.
+    pub fn key_chunk_of(&self, entry: &Committed) -> Option<&Arc<Vec<u8>>> {
+        let payload = entry
+            .payload
+            .as_ref()
+            .filter(|_| self.units.is_any_open())?;
+        let Body::Unit { unit, .. } = Entry::decode(payload.clone(), self.knows).ok()?.body else {
+            return None;
+        };
+        self.units.content(unit)?.key_chunk()
+    }
+
     /// Returns the size of this node's pending entries, as `(total, unit parts only)`.
     pub fn pending_bytes(&self) -> (u64, u64) {
         (self.pending_bytes, self.pending_part_bytes)

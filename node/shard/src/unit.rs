@@ -111,6 +111,11 @@ impl OpenUnits {
         open.content.push(content.unwrap_or_default());
     }
 
+    /// Returns the parts of an open unit.
+    pub fn content(&self, unit: u64) -> Option<&Content> {
+        self.open.get(&unit).map(|open| &open.content)
+    }
+
     /// Closes a unit and returns its parts.
     pub fn end(&mut self, unit: u64) -> Content {
         let open = self.open.remove(&unit);

@@ -39,7 +39,7 @@ use tracing::{error, info, warn};
 pub(super) const APPLY_BYTES: usize = 256 * 1024;
 /// The same at startup, when no data is served yet. The executor is idle between two batches.
 const REPLAY_BYTES: usize = 4 * APPLY_BYTES;
-/// Poll interval while a snapshot step cannot make progress.
+/// Poll interval while a snapshot step or an entry cannot make progress.
 pub(super) const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Maximum number of polls for which one batch waits for the disk of a snapshot.
 const DISK_POLLS_MAX: usize = 1000;
@@ -284,6 +284,9 @@ impl Shard {
             .for_each(|record| self.news.record(record));
         if done.is_disk_behind {
             self.wait_for_disk().await?;
+        }
+        if done.is_decoding {
+            tokio::time::sleep(SETTLE_POLL).await;
         }
         let mut rest = done.rest;
         if done.has_diverged {

@@ -89,6 +89,8 @@ pub struct Engine {
     pub(crate) evict_db: usize,
     /// A batch reused across calls to [`load_chunk`](Self::load_chunk).
     pub(crate) chunk: Option<LoadBatch>,
+    /// See [`offer_decoded`](Self::offer_decoded).
+    pub(crate) decoded: Option<Box<(Arc<Vec<u8>>, LoadBatch)>>,
     /// Function libraries and other non-key definitions.
     pub catalog: Catalog,
     /// The defragmentation run in progress, if any.
@@ -129,6 +131,7 @@ impl Engine {
             offered: Vec::new(),
             evict_db: 0,
             chunk: None,
+            decoded: None,
             catalog: Catalog::default(),
             defrag: None,
             slabs,
@@ -208,6 +211,12 @@ impl Engine {
         self.offered.sort_unstable_by_key(|text| text.as_ptr());
     }
 
+    /// Offers the decoded keys of a chunk until [`withdraw`](Self::withdraw) is called.
+    /// [`load_chunk`](Self::load_chunk) takes them if it gets the same buffer.
+    pub fn offer_decoded(&mut self, chunk: Arc<Vec<u8>>, keys: LoadBatch) {
+        self.decoded = Some(Box::new((chunk, keys)));
+    }
+
     /// Returns whether any buffers are on offer.
     #[inline]
     pub fn has_offers(&self) -> bool {
@@ -217,6 +226,7 @@ impl Engine {
     /// Releases the buffers passed to `offer`. Call this after the command has executed.
     pub fn withdraw(&mut self) {
         self.offered.clear();
+        self.decoded = None;
     }
 
     /// Sets whether subsequent commands skip access tracking (`CLIENT NO-TOUCH`). Returns the

@@ -245,6 +245,10 @@ fn apply_portion(
             let (leader, term) = (None, entry.term);
             take_leadership(ex, Leadership::Follower { leader, term });
         }
+        if ex.apply_slices.awaits_decoding(&mut ex.core, entry) {
+            batch.is_decoding = true;
+            break;
+        }
         let waits = !ex.blocked.is_empty();
         let Some(journal) = ex.core.shard.journal.quorum_mut() else {
             break;
@@ -306,7 +310,7 @@ fn apply_portion(
             break;
         }
     }
-    if batch.has_diverged || !matches!(portion, Portion::All) {
+    if batch.has_diverged || batch.is_decoding || !matches!(portion, Portion::All) {
         batch.rest = entries;
     }
     batch.is_disk_behind = holds_log(&ex.core);

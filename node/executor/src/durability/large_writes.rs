@@ -225,10 +225,9 @@ impl LargeWrites {
         &mut self,
         core: &mut Core,
         id: ConnId,
-        entry: &Entry,
+        is_exec: bool,
         argv: &[&[u8]],
     ) -> bool {
-        let is_exec = entry.special == Special::Exec;
         let Some(c) = core.conns.get(id) else {
             return false;
         };
@@ -320,7 +319,8 @@ pub(crate) fn logs_first(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&
     let logs = ex.large_writes.is_large(&ex.core, id, entry, argv)
         && !runs_scripts(&ex.core, id, entry)
         && ex.has_flags(id, entry, argv, Flags::WRITE);
-    logs && ex.large_writes.begin(&mut ex.core, id, entry, argv)
+    let is_exec = entry.special == Special::Exec;
+    logs && ex.large_writes.begin(&mut ex.core, id, is_exec, argv)
 }
 
 /// Returns whether a command, or any command in the transaction that it ends, runs a script.
@@ -380,8 +380,13 @@ fn execute_logged(ex: &mut Executor, id: ConnId, unit: u64) {
     ex.large_writes.begin_executing();
     let [argv] = &held.commands;
     // Let the effects refer to the already logged arguments instead of copying them, unless a
-    // migration target or external replica needs the complete effects.
-    if !ex.migrate.migrates() && !ex.replicas.is_active() {
+    // migration target or external replica needs the complete effects. Imports only look for
+    // flushes, which their own links cannot send.
+    let is_tapped = match ex.core.conns.get(id) {
+        Some(c) if c.role.is_import_link() => ex.migrate.exports_slots(),
+        _ => ex.migrate.migrates(),
+    };
+    if !is_tapped && !ex.replicas.is_active() {
         let queue = ex.core.conns.get(id).and_then(|c| c.transaction.multi());
         let logged = |(word, from)| LoggedArgument::new(word, from);
         let bytes_min = ex.large_writes.refer_bytes_min();
@@ -435,11 +440,16 @@ pub(crate) fn restart_large_writes(ex: &mut Executor) {
 }
 
 /// Fails the large writes for which the quorum has made no progress in `limit_ms`.
-pub(super) fn expire_large_writes(ex: &mut Executor, limit_ms: u64) {
+pub(crate) fn expire_large_writes(ex: &mut Executor, limit_ms: u64) {
     while let Some(id) = ex.large_writes.abort_late(&mut ex.core, limit_ms) {
         let Some(c) = ex.core.conns.get_mut(id) else {
             continue;
         };
+        if c.role.is_import_link() {
+            // The import must not continue without this command.
+            ex.core.close_client(id, Close::Now);
+            continue;
+        }
         let is_exec = match std::mem::replace(&mut c.state, State::Ready) {
             State::Logging(held) => {
                 if held.is_silent {

@@ -1,6 +1,7 @@
 //! Incoming slot migration links. Executes the data that they carry, and reports to the control
 //! thread how much of it is committed.
 
+use super::decoding::Decoding;
 use super::exec::{ExecEvent, ExecMigrations, message};
 use super::plain::moves_plainly;
 use super::rests::Rests;
@@ -42,6 +43,8 @@ const BULK_BYTES_BUSY: u64 = 384 << 10;
 const BULK_MS: u64 = 10;
 /// How long [`BULK_BYTES_BUSY`] applies after a client has waited for a commit.
 const BUSY_MS: u64 = 1000;
+/// A chunk of this size is logged before it is loaded, which takes one more round trip to the quorum.
+const LOGGED_FIRST_BYTES_MIN: usize = 2 << 20;
 /// Interval of progress reports to the control thread while a link receives data.
 const REPORT_INTERVAL_MS: u64 = 1000;
 
@@ -66,6 +69,8 @@ pub(crate) struct Import {
     reported_ms: u64,
     window: Window,
     rests: Rests,
+    /// The large chunk of keys in the link's next command.
+    decoding: Option<Decoding>,
     /// Whether the link is stalled until the next turn, or until more of its data is committed.
     waits: bool,
     /// The number of arguments executed in this turn.
@@ -126,9 +131,10 @@ impl Window {
 }
 
 impl Import {
-    /// Whether execution must wait for the end of a rest or, with a full window, for a commit.
+    /// Whether execution must wait for decoding, a rest or, with a full window, for a commit.
     fn is_ahead(&self, core: &Core) -> bool {
-        if self.is_bulk && self.rests.is_resting() {
+        let is_decoding = self.decoding.as_ref().is_some_and(Decoding::is_running);
+        if is_decoding || self.is_bulk && self.rests.is_resting() {
             return true;
         }
         let limit = match self.is_bulk {
@@ -283,7 +289,8 @@ impl ExecMigrations {
             // committed.
             let link = core.conns.get(*conn);
             let seen_ms = link.map_or(0, |c| c.activity.last_seen_ms());
-            let is_coming = import.waits || seen_ms > import.reported_ms;
+            let is_coming =
+                import.waits || import.decoding.is_some() || seen_ms > import.reported_ms;
             import.turn_words = 0;
             import.rests.end_turn(core.observer.now_ns());
             if import.waits && !import.is_ahead(core) {
@@ -339,10 +346,18 @@ pub(crate) fn begin_import(
     true
 }
 
+fn remove_import(ex: &mut Executor, conn: ConnId) -> Option<Import> {
+    let mut import = ex.migrate.imports.remove(&conn)?;
+    if let Some(decoding) = import.decoding.take() {
+        ex.core.engine.free_elsewhere(decoding);
+    }
+    Some(import)
+}
+
 /// Closes a job's link after its pending output has been sent.
 pub(crate) fn close_import(ex: &mut Executor, job: JobId) {
     if let Some(conn) = ex.migrate.import_conn(job) {
-        ex.migrate.imports.remove(&conn);
+        remove_import(ex, conn);
         ex.core.close_client(conn, Close::AfterReplies);
         ex.migrate.update_consumers(&mut ex.core);
     }
@@ -350,10 +365,40 @@ pub(crate) fn close_import(ex: &mut Executor, job: JobId) {
 
 /// Called when a connection closes. Ends the slot import that it was carrying, if any.
 pub(crate) fn migrate_on_closed(ex: &mut Executor, conn: ConnId) {
-    if let Some(import) = ex.migrate.imports.remove(&conn) {
+    if let Some(import) = remove_import(ex, conn) {
         ex.migrate.report(ExecEvent::LinkClosed(import.job));
         ex.migrate.update_consumers(&mut ex.core);
     }
+}
+
+/// Starts to decode a large chunk of keys, if it fits into memory. The link must then wait.
+pub(crate) fn awaits_decoding(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) -> bool {
+    let is_new = |it: &Import| !it.closed && it.decoding.is_none();
+    if let [KEYS_EFFECT, chunk] = argv
+        && Decoding::is_suitable(&ex.core, chunk)
+        && ex.migrate.imports.get(&conn).is_some_and(is_new)
+        && !ex.core.role().is_replica()
+        && !ex.upstream.is_being_replaced()
+        && let Some(chunk) = ex.core.engine.offered_at(chunk)
+        && memory::make_room_to_store(ex, conn, chunk.len())
+        && memory::headroom::admits_import(&ex.core, chunk.len())
+        && let Some(import) = ex.migrate.imports.get_mut(&conn)
+    {
+        import.decoding = Some(Decoding::start(&ex.core, chunk));
+        import.waits = true;
+        return true;
+    }
+    false
+}
+
+/// Returns whether a decoded chunk should be logged in parts first, like a client's large write.
+pub(crate) fn is_logged_first(ex: &Executor, conn: ConnId, argv: &[&[u8]]) -> bool {
+    let is_decoded = |it: &Import| !it.closed && it.decoding.is_some();
+    matches!(argv, [KEYS_EFFECT, chunk] if chunk.len() >= LOGGED_FIRST_BYTES_MIN)
+        && ex.migrate.imports.get(&conn).is_some_and(is_decoded)
+        && !ex.core.role().is_replica()
+        && ex.core.shard.journal.level() >= Some(Level::UNITS)
+        && propagation_form(ex) == Some(KeyForm::Chunks)
 }
 
 /// Executes a command received on the link of an incoming slot migration. It bypasses the checks
@@ -364,7 +409,18 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     };
     // Imported keys cannot be evicted, so enforce the memory limits here. Otherwise all members
     // would run out of memory together.
-    let bytes = argv.iter().map(|it| it.len()).sum();
+    let mut bytes: usize = argv.iter().map(|it| it.len()).sum();
+    let mut stored_bytes = bytes;
+    if let Some(decoding) = ex
+        .migrate
+        .imports
+        .get_mut(&conn)
+        .and_then(|it| it.decoding.take())
+    {
+        decoding.finish(&mut ex.core.engine);
+        // The value, which is one of three copies, already counts as used memory.
+        (bytes, stored_bytes) = (bytes / 3 * 2, 0);
+    }
     let (mut words, mut took_ns) = (argv.len(), 0);
     let result = if ex.upstream.is_being_replaced() {
         // The replica that is taking over has been given the final offset, so the replication
@@ -375,7 +431,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     } else if let Some(code) = library_in(argv) {
         ex.scripts.import_library(&mut ex.core, &code);
         Ok(())
-    } else if !memory::make_room_to_store(ex, conn, bytes) {
+    } else if !memory::make_room_to_store(ex, conn, stored_bytes) {
         Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
     } else if memory::headroom::admits_import(&ex.core, bytes) {
         let (before, began_ns) = (ex.core.fx.len(), ex.core.observer.now_ns());

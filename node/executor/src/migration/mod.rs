@@ -2,6 +2,7 @@
 //!
 //! - [`exec`]: the state, and the events for the control thread.
 //! - [`exports`] and [`imports`]: the two ends of a job, whose data has the format in [`stream`].
+//! - [`decoding`]: decodes large keys on another thread.
 //! - [`plain`]: imports on a node without a replicated log.
 //! - [`throttle`]: slows writers that outpace an export.
 //! - [`pauses`]: delays commands while slots change hands.
@@ -11,6 +12,7 @@
 //! - [`migrate_keys`]: `MIGRATE`, whose table entry is in [`commands`].
 
 pub(crate) mod commands;
+pub(crate) mod decoding;
 pub mod exec;
 mod exports;
 pub mod held;
@@ -28,7 +30,9 @@ mod throttle;
 pub(crate) use crate::migration::migrate_keys::{collect_keys, finish_migrate};
 pub(crate) use exec::migrate_on_leadership;
 pub(crate) use exports::{begin_export, end_export, export_step};
-pub(crate) use imports::{begin_import, close_import, import_command, migrate_on_closed};
+pub(crate) use imports::{
+    awaits_decoding, begin_import, close_import, import_command, is_logged_first, migrate_on_closed,
+};
 pub(crate) use keys::{delete_slot, drop_foreign, flush_slot_like_primary, lose_slots};
 pub(crate) use pauses::{pause_slots, release_handed_off, resume_slots};
 pub(crate) use plain::{

@@ -55,12 +55,13 @@ impl Executor {
             return;
         };
         if c.role.is_import_link() {
+            let is_logged = self.large_writes.executing().is_some();
             let wait = if self.aof.awaits_base(&self.core) && !self.aof.base_has_failed() {
                 Some(Wait::AppendOnlyFile)
             } else if self.migrate.is_paused_for(PauseId::HandOver) {
                 // During a leadership transfer, commands executed now would not be logged.
                 Some(Wait::Route)
-            } else if self.migrate.holds_import(&self.core, id, argv) {
+            } else if !is_logged && self.migrate.holds_import(&self.core, id, argv) {
                 Some(Wait::Import)
             } else {
                 self.scripts.is_paused().then_some(Wait::Script)
@@ -68,7 +69,7 @@ impl Executor {
             if let Some(wait) = wait {
                 return self.park(id, wait, keep_argv(&self.core.engine, argv));
             }
-            if self.core.engine.derives() && search::import_waits_for_derived(self, id, argv) {
+            if !is_logged && self.defers_import(id, argv) {
                 return;
             }
             migration::import_command(self, id, argv);
@@ -127,6 +128,19 @@ impl Executor {
         }
         self.after_command(id, self.core.current.reply_start(), was_asking);
         self.bound_turn();
+    }
+
+    /// Returns whether an imported command now waits for indexes, for decoding or for the log.
+    fn defers_import(&mut self, id: ConnId, argv: &[&[u8]]) -> bool {
+        if self.core.engine.derives() && search::import_waits_for_derived(self, id, argv) {
+            return true;
+        }
+        if migration::awaits_decoding(self, id, argv) {
+            self.park(id, Wait::Import, keep_argv(&self.core.engine, argv));
+            return true;
+        }
+        migration::is_logged_first(self, id, argv)
+            && self.large_writes.begin(&mut self.core, id, false, argv)
     }
 
     /// Puts the pending writes into a log entry now if they exceed `TURN_BYTES_MAX`, so that a busy

@@ -120,7 +120,7 @@ fn commit_parts(t: &mut Test) -> usize {
     parts.iter().map(|(_, len)| len).sum()
 }
 
-fn commit_all_parts(t: &mut Test) {
+pub(super) fn commit_all_parts(t: &mut Test) {
     while commit_parts(t) > 0 {}
 }
 

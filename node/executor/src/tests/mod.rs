@@ -19,6 +19,7 @@ mod histories;
 mod indexing;
 mod input;
 mod introspection;
+mod large_imports;
 mod large_write;
 mod leadership;
 mod limits;

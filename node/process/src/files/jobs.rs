@@ -1,4 +1,5 @@
 //! Runs the executor's work on configuration, ACL and certificate files, on one thread per job.
+//! Large imported keys are decoded in the same way.
 
 use crate::host::StdHost;
 use holdfast_executor::core::host::FileJob;

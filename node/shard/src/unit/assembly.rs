@@ -5,7 +5,7 @@
 
 use super::{Piece, len_of};
 use bytes::Bytes;
-use holdfast_engine::{Outline, Segment, Splitter};
+use holdfast_engine::{KEYS_EFFECT, Outline, Segment, Splitter};
 use std::sync::Arc;
 
 /// A consecutive range of a unit's content.
@@ -52,6 +52,17 @@ impl Content {
     /// Returns the total length of the parts.
     pub fn bytes(&self) -> usize {
         self.len
+    }
+
+    /// Returns the last large argument if it seems to be a chunk of imported keys.
+    pub fn key_chunk(&self) -> Option<&Arc<Vec<u8>>> {
+        let (text, chunk) = self.stored.windows(2).rev().find_map(|pair| match pair {
+            [before, Stored::Argument(chunk)] => Some((before.bytes(), chunk)),
+            _ => None,
+        })?;
+        let (name_len, name) = (KEYS_EFFECT.len(), KEYS_EFFECT.escape_ascii());
+        let header = format!("*2\r\n${name_len}\r\n{name}\r\n${}\r\n", chunk.len());
+        text.ends_with(header.as_bytes()).then_some(chunk)
     }
 
     /// Assembles the effects. Returns `None` if a piece refers to bytes outside the content.

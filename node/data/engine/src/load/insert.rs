@@ -166,7 +166,15 @@ impl Engine {
         let placer = self.placer();
         let kept = self.chunk.take().filter(|batch| batch.placer == placer);
         let mut batch = kept.unwrap_or_else(|| LoadBatch::new(placer));
-        let read = self.codec.load_keys(u32::from(db), chunk, &mut batch, room);
+        let decoded = self.decoded.take_if(|it| std::ptr::eq(&it.0[..], chunk));
+        let read = match decoded.map(|it| it.1).filter(|it| it.placer == placer) {
+            Some(decoded) => {
+                batch = decoded;
+                batch.keys.iter_mut().for_each(|key| key.db = db.into());
+                Ok(())
+            }
+            None => self.codec.load_keys(u32::from(db), chunk, &mut batch, room),
+        };
         let mut keys = batch.keys.iter();
         let result = match read {
             Err(BadPayload::NoMemory) => Err("Ran out of memory (OOM) for a key".into()),
