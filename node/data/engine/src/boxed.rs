@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
-pub use crate::boxed_value::{BoxedValue, EmitCommand, SaveItems};
+pub use crate::boxed_value::{BoxedValue, SaveItems};
 use crate::call::Call;
 use crate::engine::Engine;
 use crate::spec::Command;
@@ -64,17 +64,6 @@ pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static 
     /// The value does not change between calls. Clients are served between parts, so each part
     /// should take only tens of microseconds.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;
-
-    /// Returns whether [`rebuild`](Self::rebuild) reproduces this value exactly.
-    fn can_rebuild(&self) -> bool {
-        false
-    }
-
-    /// Like [`save`](Self::save), but emits [short commands](crate::types::rebuild) that create the
-    /// value at a missing key.
-    fn rebuild(&self, _from: usize, _emit: EmitCommand<'_>) -> Option<usize> {
-        unreachable!("the value cannot be rebuilt")
-    }
 
     /// Deserializes a value from its items. The input is untrusted and may have been written by a
     /// Valkey or Redis module.
@@ -206,14 +195,6 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         self.save(from, out)
-    }
-
-    fn is_rebuildable(&self) -> bool {
-        self.can_rebuild()
-    }
-
-    fn rebuild_part(&self, from: usize, emit: EmitCommand<'_>) -> Option<usize> {
-        self.rebuild(from, emit)
     }
 
     fn needs_redis8(&self) -> bool {

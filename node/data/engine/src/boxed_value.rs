@@ -7,9 +7,6 @@ use std::fmt::Debug;
 use crate::types::content::Content;
 use holdfast_heap::Mover;
 
-/// Receives the name of each command, and its arguments after the key.
-pub type EmitCommand<'a> = &'a mut dyn FnMut(&[u8], &[&[u8]]);
-
 /// A value of any [`BoxedType`](crate::boxed::BoxedType).
 pub trait BoxedValue: Content + Any + Debug + Send + Sync {
     /// See [`BoxedType::NAME`](crate::boxed::BoxedType::NAME).
@@ -37,16 +34,6 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
     /// See [`BoxedType::SHARES_PARTS`](crate::boxed::BoxedType::SHARES_PARTS).
     fn shares_parts(&self) -> bool {
         false
-    }
-
-    /// See [`BoxedType::can_rebuild`](crate::boxed::BoxedType::can_rebuild).
-    fn is_rebuildable(&self) -> bool {
-        false
-    }
-
-    /// See [`BoxedType::rebuild`](crate::boxed::BoxedType::rebuild).
-    fn rebuild_part(&self, _from: usize, _emit: EmitCommand<'_>) -> Option<usize> {
-        unreachable!("the value cannot be rebuilt")
     }
 
     /// See [`BoxedType::LINKS_KEYS`](crate::boxed::BoxedType::LINKS_KEYS).

@@ -118,11 +118,7 @@ pub(crate) fn begin_export(
     stream.set_room(core.host.room());
     let set = slots.to_set();
     let filter = SlotFilter::Only(set.clone());
-    let mut sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
-    // A plain target may have a Valkey replica. That of a durable one resynchronizes afterwards.
-    // A search index would read a whole document again after each command.
-    sink.rebuilds_modules =
-        form == KeyForm::Chunks && ex.migrate.leadership.is_some() && !core.engine.derives();
+    let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
     let snapshot = Some(core.engine.snapshot_begin(filter, sink));
     let export = Export {
         link,

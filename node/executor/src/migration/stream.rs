@@ -310,8 +310,6 @@ pub struct KeySink {
     flow: Arc<Flow>,
     /// The key whose chunk is partly encoded.
     long: Option<LongKey>,
-    /// Whether module values may be sent as commands that only Holdfast understands.
-    pub(super) rebuilds_modules: bool,
 }
 
 impl KeySink {
@@ -323,7 +321,6 @@ impl KeySink {
             codec: DumpCodec::default(),
             flow,
             long: None,
-            rebuilds_modules: false,
         }
     }
 }
@@ -377,10 +374,7 @@ impl SnapshotSink for KeySink {
         let (whole, mut next) = ((key, expire_at_ms, value), None);
         let mut long = self.long.take().filter(|_| from > 0);
         let is_rebuilt = match from {
-            0 => {
-                rebuild::is_suitable(key, value)
-                    || self.rebuilds_modules && rebuild::is_suitable_module(key, value)
-            }
+            0 => rebuild::is_suitable(key, value),
             _ => long.is_none(),
         };
         if is_rebuilt {

@@ -9,7 +9,7 @@ mod rows;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use holdfast_engine::boxed::{BoxedType, EmitCommand, Item, LoadItems, SaveItems};
+use holdfast_engine::boxed::{BoxedType, Item, LoadItems, SaveItems};
 use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{
@@ -126,14 +126,6 @@ impl BoxedType for Json {
         let next = document.write_part(&mut text, from, PART);
         text.chunks(1 << 16).for_each(|piece| out.piece(piece));
         next
-    }
-
-    fn can_rebuild(&self) -> bool {
-        self.document().can_rebuild()
-    }
-
-    fn rebuild(&self, from: usize, emit: EmitCommand<'_>) -> Option<usize> {
-        self.document().rebuild(from, emit)
     }
 
     fn load(version: u16, items: &mut dyn LoadItems) -> Result<Self, String> {

@@ -71,15 +71,6 @@ impl Part {
         }
     }
 
-    /// Iterates over the items of this part of an object or array.
-    pub fn iter(&self, object: bool) -> Items<'_> {
-        Items {
-            object,
-            packed: &[],
-            parts: std::slice::from_ref(self).iter(),
-        }
-    }
-
     pub fn count(&self) -> usize {
         match self {
             Part::Items { count, .. } => *count as usize,

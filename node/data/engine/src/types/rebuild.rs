@@ -1,8 +1,7 @@
 //! Turns a large collection into short commands that rebuild it on another node.
 //!
 //! A partly rebuilt collection is an ordinary key, so the receiver can log, replicate and save it
-//! between any two commands. Every version of Holdfast understands them, and so does Valkey,
-//! except for those of module values.
+//! between any two commands. Every version of Holdfast understands them, and so does Valkey.
 
 use holdfast_resp::{format_double, format_i64};
 use smallvec::SmallVec;
@@ -29,13 +28,7 @@ const KEY_BYTES_MAX: usize = 4096;
 /// Receives the arguments of each command.
 pub type Emit<'a> = &'a mut dyn FnMut(&[&[u8]]);
 
-/// Returns whether a module value should be sent with [`step`], if the receivers run Holdfast.
-pub fn is_suitable_module(key: &[u8], value: ValueRef<'_>) -> bool {
-    key.len() <= KEY_BYTES_MAX
-        && matches!(value, ValueRef::Boxed(it) if is_divisible(value) && it.is_rebuildable())
-}
-
-/// Returns whether a key should be sent with [`step`] to any server.
+/// Returns whether a key should be sent with [`step`].
 pub fn is_suitable(key: &[u8], value: ValueRef<'_>) -> bool {
     key.len() <= KEY_BYTES_MAX
         && !matches!(value, ValueRef::Boxed(_))
@@ -98,9 +91,6 @@ pub fn step(
                 out.command(b"RESTORE", &[b"0", &payload]);
             }
             out.stream(stream, from)
-        }
-        ValueRef::Boxed(it) => {
-            it.rebuild_part(from, &mut |name, arguments| out.command(name, arguments))
         }
         _ => unreachable!("the value is divisible"),
     };

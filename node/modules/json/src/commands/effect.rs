@@ -83,7 +83,7 @@ fn number<'a>(number: usize) -> Cow<'a, [u8]> {
 
 /// Appends `['name']` to the path. Returns whether both JSON modules would parse the name
 /// correctly.
-pub(super) fn write_name(path: &mut Vec<u8>, name: &[u8]) -> bool {
+fn write_name(path: &mut Vec<u8>, name: &[u8]) -> bool {
     path.extend(b"['");
     for &byte in name {
         if matches!(byte, b'\'' | b'\\') {

@@ -7,7 +7,6 @@
 mod edit;
 mod effect;
 mod merge;
-mod rebuild;
 mod redis;
 mod targets;
 mod valkey;

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use holdfast_engine::boxed::{BoxedValue, EmitCommand, SaveItems, TypeRow};
+use holdfast_engine::boxed::{BoxedValue, SaveItems, TypeRow};
 use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{Content, DataType, Type, Value, ValueMut, ValueRef};
@@ -10,7 +10,6 @@ use holdfast_heap::{Mover, Relocate};
 
 use super::layer::Layer;
 use super::{Filter, Form, files};
-use crate::scan;
 
 const VALKEY: &str = "bloomfltr";
 const REDIS: &str = "MBbloom--";
@@ -116,15 +115,6 @@ impl BoxedValue for Filter {
     fn relocated(mut self: Box<Self>, mover: &mut Mover) -> Box<dyn BoxedValue> {
         self.relocate(mover);
         self
-    }
-
-    fn is_rebuildable(&self) -> bool {
-        files::of_head(&files::head(self)).is_some()
-    }
-
-    fn rebuild_part(&self, from: usize, emit: EmitCommand<'_>) -> Option<usize> {
-        let layers = self.layers.iter().map(|layer| &layer.bytes);
-        scan::rebuild(b"BF.LOADCHUNK", || files::head(self), layers, from, emit)
     }
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {

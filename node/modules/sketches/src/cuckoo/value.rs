@@ -1,13 +1,12 @@
 //! The cuckoo filter value type, its RDB format, and the header of `CF.SCANDUMP`.
 
 use holdfast_engine::Content;
-use holdfast_engine::boxed::{BoxedType, EmitCommand, LoadItems, SaveItems};
+use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::compare::Window;
 use holdfast_engine::digest::ValueDigest;
 
 use super::{BYTES_MAX, Cuckoo, Layer};
 use crate::chunks::{CHUNK, Chunks};
-use crate::scan;
 
 impl Content for Cuckoo {
     fn encoding(&self) -> &'static str {
@@ -94,17 +93,6 @@ impl BoxedType for Cuckoo {
             }
         }
         None
-    }
-
-    /// The header implies the sizes of the layers, but a file can have others.
-    fn can_rebuild(&self) -> bool {
-        let sizes = |it: &Cuckoo| Vec::from_iter(it.layers.iter().map(|layer| layer.buckets));
-        Cuckoo::of_head(&self.head()).is_some_and(|empty| sizes(&empty) == sizes(self))
-    }
-
-    fn rebuild(&self, from: usize, emit: EmitCommand<'_>) -> Option<usize> {
-        let layers = self.layers.iter().map(|layer| &layer.bytes);
-        scan::rebuild(b"CF.LOADCHUNK", || self.head().to_vec(), layers, from, emit)
     }
 
     fn load(version: u16, items: &mut dyn LoadItems) -> Result<Self, String> {

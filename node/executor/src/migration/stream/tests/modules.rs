@@ -2,18 +2,16 @@
 
 use super::*;
 
-/// Moves the key `t`, and executes `writes` after the first step. Returns the size of the longest
-/// command.
-fn migrate(mut source: Node, writes: &str, rebuilds_modules: bool) -> u64 {
+/// Moves the key `t`, and executes `writes` after the first step.
+fn migrate(mut source: Node, writes: &str) {
     let (slots, stream) = (SlotSet::from_iter([key_slot(b"t")]), Stream::default());
     execute_all(&mut source, "PEXPIREAT t 99999");
     source.fx.take_bytes();
-    let mut sink = Box::new(KeySink::new(
+    let sink = Box::new(KeySink::new(
         stream.clone(),
         KeyForm::Chunks,
         Arc::default(),
     ));
-    sink.rebuilds_modules = rebuilds_modules;
     let id = source.engine.snapshot_begin(SlotFilter::All, sink);
     execute_all(&mut source, "PEXPIREAT t 88888");
     assert!(source.engine.snapshot_give_piece(), "{writes}");
@@ -28,7 +26,7 @@ fn migrate(mut source: Node, writes: &str, rebuilds_modules: bool) -> u64 {
 
     let (position, bytes) = (stream.position(), taken(&stream));
     assert_eq!(position, bytes.len() as u64);
-    let (mut it, mut longest) = (node(2), 0);
+    let mut it = node(2);
     for command in words(&bytes) {
         let argv: Vec<&[u8]> = command.iter().map(|w| &w[..]).collect();
         let mut target = target_of(&mut it, true);
@@ -38,7 +36,6 @@ fn migrate(mut source: Node, writes: &str, rebuilds_modules: bool) -> u64 {
             _ => target.execute(0, &slots, &argv),
         };
         assert_eq!(done, Ok(()), "{writes}");
-        longest = longest.max(command_len(&argv));
     }
     let (mut replica, mut state) = (node(3).engine, ApplyState::default());
     assert!(replica.apply(&it.fx.take_bytes(), &mut state, 1).is_ok());
@@ -47,36 +44,25 @@ fn migrate(mut source: Node, writes: &str, rebuilds_modules: bool) -> u64 {
         it.engine.digest() == digest && replica.digest() == digest,
         "{writes}"
     );
-    longest
 }
 
 #[test]
 fn sketches_and_series_change_while_they_are_sent() {
     let series = "TS.CREATE t ENCODING UNCOMPRESSED CHUNK_SIZE 65536,TS.MADD".to_owned()
         + &String::from_iter((1..70_000).map(|n| format!(" t {n} 1")));
-    for (fill, write, is_rebuilt) in [
-        (
-            "BF.RESERVE t 0.01 1000000,BF.MADD t a b",
-            "BF.ADD t c",
-            true,
-        ),
-        ("CF.RESERVE t 2000000,CF.ADD t a", "CF.ADD t a", true),
+    for (fill, write) in [
+        ("BF.RESERVE t 0.01 1000000,BF.MADD t a b", "BF.ADD t c"),
+        ("CF.RESERVE t 2000000,CF.ADD t a", "CF.ADD t a"),
         (
             "CMS.INITBYDIM t 99999 3,CMS.INCRBY t a 1",
             "CMS.INCRBY t a 1",
-            false,
         ),
-        (
-            "TOPK.RESERVE t 3 99999 2 0.9,TOPK.ADD t a",
-            "TOPK.ADD t a",
-            false,
-        ),
-        (series.as_str(), "TS.ADD t 69999 1 ON_DUPLICATE SUM", false),
+        ("TOPK.RESERVE t 3 99999 2 0.9,TOPK.ADD t a", "TOPK.ADD t a"),
+        (series.as_str(), "TS.ADD t 69999 1 ON_DUPLICATE SUM"),
     ] {
         // Another large key is sent between two steps.
         let source = node_after(&format!("{fill},SETRANGE {{t}}s 300000 x"));
-        let longest = migrate(source, &format!("{write},APPEND {{t}}s y"), true);
-        assert_eq!(longest < 400_000, is_rebuilt, "{write}");
+        migrate(source, &format!("{write},APPEND {{t}}s y"));
     }
 }
 
@@ -86,22 +72,12 @@ fn a_vector_set_changes_while_it_is_sent() {
     let source = node_after(&Vec::from_iter((0..300).map(add)).join(","));
     let (first, second) = (add(300), add(301));
     let writes = format!("VREM t e200,VSETATTR t e250 1,{first},{second}");
-    migrate(source, &writes, true);
+    migrate(source, &writes);
 }
 
 #[test]
 fn a_document_changes_while_it_is_sent() {
-    let members = (0..400).map(|n| format!(r#"" ~/'{n}]\u0000\\":[1.50,"{n:x<700}"]"#));
-    let object = format!("{{{}}}", Vec::from_iter(members).join(","));
-    let array = format!("[{}{object},[[{object}]],{{}}]", "1e2,".repeat(5000));
-    let text = format!(r#"[0,{{"":{array},"b":null,"it's":{array}}},7]"#);
-    for is_rebuilt in [true, false] {
-        let (mut source, slots) = (node(1), SlotSet::from_iter([key_slot(b"t")]));
-        let set = ["JSON.SET", "t", "$", text.as_str()].map(str::as_bytes);
-        target_of(&mut source, true)
-            .execute(0, &slots, &set)
-            .unwrap();
-        let longest = migrate(source, "JSON.ARRAPPEND t $ 8", is_rebuilt);
-        assert_eq!(longest < 100_000, is_rebuilt);
-    }
+    let items = String::from_iter((0..2000).map(|n| format!(r#" ["{n:x<700}"]"#)));
+    let source = node_after(&format!("JSON.SET t $ [],JSON.ARRAPPEND t ${items}"));
+    migrate(source, "JSON.ARRAPPEND t $[1999] 8");
 }
