@@ -28,7 +28,7 @@ use figures::Counted;
 #[derive(Clone, Debug)]
 struct Json {
     document: Option<Document>,
-    _counted: Counted,
+    _counted: Option<Counted>,
 }
 
 /// Number of bytes of JSON text to serialize per step when saving a document.
@@ -41,7 +41,7 @@ impl Json {
         let bytes = document.as_ref().map_or(0, Document::memory);
         Json {
             document,
-            _counted: Counted::new(bytes),
+            _counted: Some(Counted::new(bytes)),
         }
     }
 
@@ -113,6 +113,13 @@ impl BoxedType for Json {
     const NAME: &'static str = rdb::NAME;
     const VERSION: u16 = rdb::VERSION;
     const SHARES_PARTS: bool = true;
+
+    fn freeze(&mut self) -> Self {
+        Json {
+            document: self.document.clone(),
+            _counted: None,
+        }
+    }
 
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         let document = self.document();

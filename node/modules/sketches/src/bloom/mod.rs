@@ -339,6 +339,7 @@ static CAPACITY: AtomicU64 = AtomicU64::new(0);
 /// A guard that counts a filter in the `INFO` metrics until it is dropped.
 #[derive(Debug, Default)]
 struct Counted {
+    filters: u64,
     layers: u64,
     bytes: u64,
     items: u64,
@@ -348,7 +349,10 @@ struct Counted {
 impl Counted {
     fn new(layers: &[Layer]) -> Counted {
         FILTERS.fetch_add(1, Relaxed);
-        let mut counted = Counted::default();
+        let mut counted = Counted {
+            filters: 1,
+            ..Counted::default()
+        };
         for layer in layers {
             counted.add_layer(layer);
             counted.items = counted.items.wrapping_add(layer.items);
@@ -377,7 +381,7 @@ impl Counted {
 
 impl Clone for Counted {
     fn clone(&self) -> Counted {
-        FILTERS.fetch_add(1, Relaxed);
+        FILTERS.fetch_add(self.filters, Relaxed);
         LAYERS.fetch_add(self.layers, Relaxed);
         BYTES.fetch_add(self.bytes, Relaxed);
         ITEMS.fetch_add(self.items, Relaxed);
@@ -388,7 +392,7 @@ impl Clone for Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        FILTERS.fetch_sub(1, Relaxed);
+        FILTERS.fetch_sub(self.filters, Relaxed);
         LAYERS.fetch_sub(self.layers, Relaxed);
         BYTES.fetch_sub(self.bytes, Relaxed);
         ITEMS.fetch_sub(self.items, Relaxed);

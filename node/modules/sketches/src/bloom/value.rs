@@ -9,7 +9,7 @@ use holdfast_engine::{Content, DataType, Type, Value, ValueMut, ValueRef};
 use holdfast_heap::{Mover, Relocate};
 
 use super::layer::Layer;
-use super::{Filter, Form, files};
+use super::{Counted, Filter, Form, files};
 
 const VALKEY: &str = "bloomfltr";
 const REDIS: &str = "MBbloom--";
@@ -106,6 +106,13 @@ impl BoxedValue for Filter {
 
     fn copy(&self) -> Box<dyn BoxedValue> {
         Box::new(self.clone())
+    }
+
+    fn frozen_copy(&mut self) -> Box<dyn BoxedValue> {
+        Box::new(Filter {
+            counted: Counted::default(),
+            ..self.clone()
+        })
     }
 
     fn shares_parts(&self) -> bool {
