@@ -6,6 +6,7 @@ use super::exec::{ExecEvent, ExecMigrations, message};
 use super::plain::moves_plainly;
 use super::rests::Rests;
 use super::stream::{KeyForm, Target, command_len, library_in, offer_in};
+use crate::connection::argv::Argument;
 use crate::connection::{Close, ConnId, Wait};
 use crate::core::Core;
 use crate::executor::Executor;
@@ -16,6 +17,7 @@ use holdfast_ids::{JobId, SlotRanges, SlotSet};
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::{LinkMessage, encode_failure};
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// Maximum time that an import waits for a slow replica.
 const REPLICA_WAIT_MS: u64 = 5000;
@@ -371,7 +373,7 @@ pub(crate) fn migrate_on_closed(ex: &mut Executor, conn: ConnId) {
     }
 }
 
-/// Starts to decode a large chunk of keys, if it fits into memory. The link must then wait.
+/// Starts to decode a large chunk of keys, if it fits into memory. Returns whether the link now waits.
 pub(crate) fn awaits_decoding(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) -> bool {
     let is_new = |it: &Import| !it.closed && it.decoding.is_none();
     if let [KEYS_EFFECT, chunk] = argv
@@ -379,13 +381,17 @@ pub(crate) fn awaits_decoding(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) -
         && ex.migrate.imports.get(&conn).is_some_and(is_new)
         && !ex.core.role().is_replica()
         && !ex.upstream.is_being_replaced()
-        && let Some(chunk) = ex.core.engine.offered_at(chunk)
         && memory::make_room_to_store(ex, conn, chunk.len())
         && memory::headroom::admits_import(&ex.core, chunk.len())
         && let Some(import) = ex.migrate.imports.get_mut(&conn)
     {
-        import.decoding = Some(Decoding::start(&ex.core, chunk));
+        // A chunk that arrived while the link was waiting has no buffer of its own.
+        let offered = ex.core.engine.offered_at(chunk);
+        let chunk = offered.unwrap_or_else(|| Arc::new(chunk.to_vec()));
+        import.decoding = Some(Decoding::start(&ex.core, chunk.clone()));
         import.waits = true;
+        let argv = vec![Argument::from(KEYS_EFFECT), Argument::Shared(chunk)];
+        ex.park(conn, Wait::Import, argv);
         return true;
     }
     false

@@ -136,7 +136,6 @@ impl Executor {
             return true;
         }
         if migration::awaits_decoding(self, id, argv) {
-            self.park(id, Wait::Import, keep_argv(&self.core.engine, argv));
             return true;
         }
         migration::is_logged_first(self, id, argv)

@@ -99,9 +99,7 @@ fn logging_target() -> (Test, ConnId) {
     ));
     t.ex.core.shard.journal = AnyJournal::Mock(Box::<UnitJournal>::default());
     let jobs = Jobs::install(&mut t);
-    for bytes in command().chunks(16 << 10) {
-        t.send_bytes(link, bytes);
-    }
+    t.send_bytes(link, &command());
     t.send(link, "SET {k}2 v\n");
     jobs.run();
     t.drive(3, 1);
