@@ -123,7 +123,8 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         Some(Wait::Pause)
     } else if writes && ex.aof.awaits_base(&ex.core) {
         Some(Wait::AppendOnlyFile)
-    } else if ex.core.budget.holds_too_much {
+    } else if ex.core.budget.holds_too_much && (!writes || wanted == Some(Type::Stream)) {
+        // Each reader gets a copy. A pop only moves its element, and keeps its place and timeout.
         Some(Wait::HeldReplies)
     } else {
         (writes && ex.core.are_leaving(&blocked.keys)).then_some(Wait::Route)

@@ -120,7 +120,8 @@ pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> 
         return true;
     }
     if !core.shard.served.is_paused() {
-        return false;
+        // A command that was blocked must not consume anything for a client that is gone.
+        return c.waits_since_ms.is_some() && core.may_block(parked);
     }
     let blocks = core.may_block(parked);
     // A Sentinel client closes, and repeats its commands at the new primary.

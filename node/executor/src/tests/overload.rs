@@ -2,7 +2,7 @@
 
 use super::Test;
 use super::durable_server::Server;
-use crate::connection::{AcceptInfo, Close, ConnId};
+use crate::connection::{AcceptInfo, Close, ConnId, State};
 use crate::core::budget::STALL_MS;
 use crate::journal::MIB;
 
@@ -191,6 +191,24 @@ fn replies_to_blocked_clients_are_within_the_budget() {
     t.commit_all();
     (0..3).for_each(|_| turn(&mut t, 0));
     assert!(t.read(clients[99].0).len() > 500_000);
+}
+
+#[test]
+fn a_full_budget_delays_no_pop_and_serves_no_reader_that_has_left() {
+    let mut t = small_node();
+    let [writer, worker, member] = [(); 3].map(|()| t.connect());
+    t.send(writer, "XGROUP CREATE s g $ MKSTREAM\n");
+    t.commit_all();
+    crowd(&mut t, 100, b"XREAD BLOCK 0 STREAMS s $\r\n");
+    t.send(member, "XREADGROUP GROUP g a BLOCK 0 NOACK STREAMS s >\n");
+    t.send(worker, "BLPOP jobs 0\n");
+    let adds = format!("XADD s * f {:050000}\n", 0).repeat(10);
+    t.send(writer, &format!("MULTI\n{adds}RPUSH jobs j\nEXEC\n"));
+    (0..30).for_each(|_| turn(&mut t, 0));
+    let is_parked = |id: ConnId| matches!(t.ex.core.conns[id].state, State::Parked(_));
+    assert!(is_parked(member) && !is_parked(worker));
+    t.ex.on_input_over(member);
+    assert!(t.ex.core.conns[member].close == Close::AfterReplies);
 }
 
 #[test]
