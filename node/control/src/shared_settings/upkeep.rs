@@ -4,7 +4,7 @@ use super::Replicator;
 use super::exchange::{EXCHANGE_LIMIT, Exchanges};
 use super::turns::Turn;
 use super::wire::Kind;
-use holdfast_executor::requests::DraftUpkeep;
+use holdfast_executor::requests::{ConcludeDraft, DraftUpkeep};
 use holdfast_executor::settings::node_login;
 use holdfast_ids::NodeId;
 use std::collections::BTreeSet;
@@ -68,7 +68,13 @@ impl Replicator {
         turn: Result<Turn, String>,
         keys: Keys,
     ) -> Result<(), String> {
-        let (turn, _drafting) = (turn?, self.drafting.lock().await);
+        let _drafting = self.drafting.lock().await;
+        if turn.is_err() {
+            // A draft whose client has left would delay `ACL SAVE` for the whole outage.
+            let undone = self.executor.run(ConcludeDraft(false)).await;
+            undone.map_err(|it| it.to_string())?;
+        }
+        let turn = turn?;
         let drafted = self.executor.run(DraftUpkeep(keys)).await;
         match drafted.and(self.commit_draft(turn).await) {
             Ok(true) => Ok(()),
