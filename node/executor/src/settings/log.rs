@@ -56,6 +56,8 @@ pub(crate) struct Log {
     /// The log's table as last read, and the map that it encodes.
     lines: Tree<Vec<u8>>,
     map: Map,
+    /// The map of this node's last takeover, until the log has it.
+    proposed: Map,
     waiters: Vec<Waiter>,
     /// The lineage of the cluster that this node has last left.
     pub(super) left: Option<u64>,
@@ -79,7 +81,16 @@ impl Log {
         }
     }
 
-    fn follow(&mut self, lines: &Tree<Vec<u8>>) -> Option<()> {
+    /// Catches up with the table. An [`Order`] identifies a map, so a new primary need not decode
+    /// one that it has already.
+    fn follow(&mut self, lines: &Tree<Vec<u8>>, own: &Map) -> Option<()> {
+        let order = order_in(lines);
+        if order.is_some() && order != self.map.order() {
+            let proposed = std::mem::take(&mut self.proposed);
+            if let Some(known) = [&proposed, own].into_iter().find(|it| it.order() == order) {
+                (self.map, self.lines) = (known.clone(), lines.clone());
+            }
+        }
         for key in lines.differences(&self.lines) {
             match lines.get(&key) {
                 Some(line) => self
@@ -94,6 +105,10 @@ impl Log {
     }
 }
 
+fn order_in(lines: &Tree<Vec<u8>>) -> Option<Order> {
+    Map::decode(str::from_utf8(lines.get(ORDER)?).ok()?.lines())?.order()
+}
+
 /// Brings this node's map up to date with its log. Returns `None` unless the node is a primary whose
 /// log can hold settings.
 pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
@@ -103,7 +118,7 @@ pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
         return None;
     }
     let (table, own) = (&replica.state().settings, &shared.state.map);
-    shared.log.follow(&table.values)?;
+    shared.log.follow(&table.values, own)?;
     let logged = shared.log.map.order();
     let shard = replica.slots().shard();
     let lacks_successor = own.order().is_some_and(|it| it.shard == shard)
@@ -140,8 +155,7 @@ impl Executor {
         let own = self.shared_settings.state.map.order();
         let logged = self.core.shard.journal.quorum().and_then(|journal| {
             let table = &journal.replica().state().settings;
-            let line = str::from_utf8(table.values.get(ORDER)?).ok()?;
-            let logged = Map::decode(line.lines())?.order()?;
+            let logged = order_in(&table.values)?;
             own.map_or(table.is_active, |it| it.lineage == logged.lineage)
                 .then_some(logged)
         });
@@ -228,11 +242,9 @@ pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::
             // A shard that has been drained meanwhile may be about to dissolve.
             let shard = read(ex).filter(|it| it.is_eligible)?.shard;
             let own = Some(&ex.shared_settings.state.map).filter(|it| it.is_closed())?;
-            encode(
-                &ex.shared_settings.log,
-                sequence,
-                next_epoch(own, shard, ex.core.host.seed()),
-            )?
+            let map = next_epoch(own, shard, ex.core.host.seed());
+            ex.shared_settings.log.proposed = map.clone();
+            encode(&ex.shared_settings.log, sequence, map)?
         }
         Proposal::Draft(text) => {
             let (view, (base, text)) = (read(ex)?, text.split_once('\n')?);
@@ -262,5 +274,32 @@ impl Executor {
     /// Returns whether this node has stopped merging users and settings.
     pub fn has_closed_settings(&self) -> bool {
         self.shared_settings.state.map.is_closed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unknown_map_is_decoded() {
+        let [old, new] = [1, 2].map(|n| {
+            let text = format!("order {n} 0 '' '1 1 {:040} {n}'\nkey {n} 0 '' x", 1);
+            Map::decode(text.lines()).expect("a map")
+        });
+        let line = |key: &Vec<u8>| (key.clone(), new.encode_keys([key], |_| None).into_bytes());
+        let lines = Tree::from_iter(new.keys().map(line));
+        let address = |map: &Map| map.get(b"key").map(std::ptr::from_ref);
+        for (own, proposed, is_known) in
+            [(&new, &old, true), (&old, &new, true), (&old, &old, false)]
+        {
+            let mut log = Log {
+                proposed: proposed.clone(),
+                ..Log::default()
+            };
+            log.follow(&lines, own).expect("valid lines");
+            assert_eq!(log.map, new);
+            assert_eq!(address(&log.map) == address(&new), is_known);
+        }
     }
 }
