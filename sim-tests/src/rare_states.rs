@@ -24,6 +24,9 @@ const STATES: &[(&str, &str)] = &[
     ("resyncs", "Replacing this node's data"),
 ];
 
+/// The states that the simulator counts itself.
+const COUNTED: [&str; 1] = ["settings_moves"];
+
 /// Returns the counter of the state in which a node logs `message`.
 pub fn of_message(message: &str) -> Option<&'static str> {
     let state = STATES.iter().find(|(_, part)| message.contains(part));
@@ -35,7 +38,13 @@ pub struct Unreached(pub Vec<&'static str>);
 
 impl Unreached {
     pub fn all() -> Unreached {
-        Unreached(STATES.iter().map(|(name, _)| *name).collect())
+        Unreached(
+            STATES
+                .iter()
+                .map(|(name, _)| *name)
+                .chain(COUNTED)
+                .collect(),
+        )
     }
 
     /// Removes the states that have a counter in the summary of a seed.
@@ -54,7 +63,7 @@ mod tests {
         let (record, mut unreached) = (Recorder::new(), Unreached::all());
         record.count(of_message("truncated a torn tail: 7 bytes").unwrap(), 1);
         unreached.note(&record.counters());
-        assert_eq!(unreached.0.len(), STATES.len() - 1);
+        assert_eq!(unreached.0.len(), STATES.len() + COUNTED.len() - 1);
         assert!(!unreached.0.contains(&"torn_tails"));
     }
 }

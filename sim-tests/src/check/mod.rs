@@ -7,6 +7,7 @@ pub mod lost;
 pub mod model;
 pub mod oracle;
 pub mod queries;
+pub mod users;
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
-//! Selects the runs whose nodes have passwords or a memory limit.
+//! Selects the runs whose nodes have passwords, changing users or a memory limit.
 
-use super::{Plan, Subject};
+use super::{Change, Fault, Plan, Subject};
 use crate::rng::Rng;
 
 /// How nodes, proxies and clients log in.
@@ -20,6 +20,33 @@ impl Logins {
 }
 
 impl Plan {
+    /// Returns the machines at which clients change users, if the layout is fixed. They stay members
+    /// throughout, because any other node changes only itself.
+    pub fn user_machines(&self) -> Vec<usize> {
+        let is_drawn = Rng::new(self.seed).derive("changes users", 0).chance(0.4);
+        // A shard that is given up may lose changes, and a rebuild replaces the witness.
+        let loses_shard =
+            (self.changes.iter()).any(|it| matches!(it.change, Change::GiveUp | Change::Rebuild));
+        let mut machines = Vec::from_iter(match self.subject {
+            Subject::Node | Subject::Server if is_drawn || self.is_upgraded() => 0..self.nodes(),
+            Subject::Members if !loses_shard => self.witness_machines(),
+            _ => return Vec::new(),
+        });
+        for (_, fault) in &self.faults {
+            if let Fault::Lose { node } | Fault::Replace { node, .. } = fault {
+                machines.retain(|it| it != node);
+            }
+        }
+        machines
+    }
+
+    /// Returns whether slot 0 migrates while users change. An open manual move would prevent that.
+    pub fn moves_settings_role(&self) -> bool {
+        self.subject == Subject::Node
+            && !self.moves_by_hand
+            && (!self.is_upgraded() || Rng::new(self.seed).derive("moves role", 0).chance(0.5))
+    }
+
     pub(super) fn draw_eviction(&mut self, rng: &mut Rng) {
         let share = match self.subject {
             // These runs look for early expiry, which a client cannot tell from eviction.

@@ -10,7 +10,7 @@ use super::workload;
 use super::world::World;
 use super::{
     admin, by_hand, expiries, formation, forwarding, listings, logins, members, memory, operator,
-    readers, server_subject, shapes, unchecked, upgrades,
+    readers, server_subject, shapes, unchecked, upgrades, users,
 };
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
@@ -113,6 +113,7 @@ async fn play(world: World, root: Rng) {
     if world.plan.subject == Subject::Following {
         return by_hand::move_in::play(world, clients, layout, root).await;
     }
+    users::prepare(&world, &clients, &layout).await;
     world.begin();
     if world.plan.subject == Subject::Node {
         listings::start(&world, &clients, &layout);
@@ -140,17 +141,23 @@ async fn play(world: World, root: Rng) {
     }
     let search = Search::new(world.clone(), Access::Cluster(clients.clone()));
     running.extend(search.start(&root));
-    running.push(spawn(upgrades::run(
-        world.clone(),
-        clients.clone(),
-        layout.clone(),
-        root.derive("upgrades", 0),
-    )));
-    let changing = spawn_local(members::change(
+    let rng = root.derive("upgrades", 0);
+    let upgrading = upgrades::run(world.clone(), clients.clone(), layout.clone(), rng);
+    let changing = members::change(
         world.clone(),
         clients.clone(),
         layout.clone(),
         search.clone(),
+    );
+    let operating = Box::pin(async move {
+        tokio::join!(upgrading, changing);
+    });
+    let changing = spawn_local(users::during(
+        operating,
+        world.clone(),
+        clients.clone(),
+        layout.clone(),
+        root.derive("users", 0),
     ));
     let moving = world.plan.moves_by_hand.then(|| {
         let rng = root.derive("by hand", 0);
@@ -163,7 +170,7 @@ async fn play(world: World, root: Rng) {
     for task in running {
         let _ = task.await;
     }
-    // Let a membership change in progress complete.
+    // Let an upgrade or a membership change in progress complete.
     let _ = changing.await;
     if let Some(moving) = moving {
         let _ = moving.await;

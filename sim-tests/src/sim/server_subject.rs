@@ -10,13 +10,13 @@ use super::operator::{field, leader};
 use super::resp::{argv, text};
 use super::search::{Access, Search};
 use super::world::World;
-use super::{afterwards, expiries, memory, unchecked, upgrades, workload};
+use super::{afterwards, expiries, memory, unchecked, upgrades, users, workload};
 use crate::plan::Fault;
 use crate::rng::Rng;
 pub use clients::{Clients, SENTINEL_PORT};
 use holdfast_resp::reply::Reply;
 use jobs::Jobs;
-use madsim::task::spawn;
+use madsim::task::{spawn, spawn_local};
 
 /// Number of objects, whose keys are spread over several databases.
 const OBJECTS: u32 = 12;
@@ -29,6 +29,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
 
     let clients = Clients::new(world.clone(), root.derive("clients of a server", 0));
     clients.label_databases().await;
+    users::prepare(&world, &operators, &layout).await;
     world.begin();
     let mut running = memory::start(&world, &operators, &root);
     for c in workload::clients(&world) {
@@ -40,11 +41,13 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     running.extend(jobs.start(&root));
     let search = Search::new(world.clone(), Access::Server(clients.clone()));
     running.extend(search.start(&root));
-    running.push(spawn(upgrades::run(
+    let rng = root.derive("upgrades", 0);
+    running.push(spawn_local(users::during(
+        upgrades::run(world.clone(), operators.clone(), layout.clone(), rng),
         world.clone(),
         operators.clone(),
         layout.clone(),
-        root.derive("upgrades", 0),
+        root.derive("users", 0),
     )));
     let rng = root.derive("expiries", 0);
     running.push(spawn(expiries::client(

@@ -5,9 +5,8 @@
 
 use super::cluster_client::Clients;
 use super::formation::Layout;
-use super::users;
 use super::world::{Medium, World};
-use crate::plan::{Upgrade, UpgradeStep};
+use crate::plan::UpgradeStep;
 use crate::rng::Rng;
 use holdfast_executor::executor::Executor;
 use holdfast_shard::entry::Level;
@@ -44,28 +43,10 @@ impl Release {
 }
 
 /// Performs the plan's upgrade, if it has one.
-pub async fn run(world: World, clients: Clients, layout: Layout, rng: Rng) {
+pub async fn run(world: World, clients: Clients, layout: Layout, mut rng: Rng) {
     let Some(upgrade) = &world.plan.upgrade else {
         return;
     };
-    let users = users::Workload {
-        world: &world,
-        clients: &clients,
-        members: || Vec::from_iter(0..world.plan.nodes()),
-    };
-    let users_rng = rng.derive("users", 0);
-    users
-        .check_during(perform(&world, &clients, layout, upgrade, rng), users_rng)
-        .await;
-}
-
-async fn perform(
-    world: &World,
-    clients: &Clients,
-    layout: Layout,
-    upgrade: &Upgrade,
-    mut rng: Rng,
-) {
     let may_finalize = Arc::new(AtomicBool::new(false));
     for machine in world.plan.data_machines() {
         spawn(watch(
@@ -105,7 +86,7 @@ async fn perform(
     }
     sleep(Duration::from_micros(pause_us)).await;
     may_finalize.store(true, Relaxed);
-    match finalize(world, clients, &layout, &mut rng).await {
+    match finalize(&world, &clients, &layout, &mut rng).await {
         Ok(()) => world.record.count("finalizations", 1),
         Err(why) => world.problem(format!("the upgrade is not finalized: {why}")),
     }

@@ -1,11 +1,12 @@
-//! Checks that changes of users are linearizable.
-//!
-//! Concurrent clients append unique key patterns to one user, whose rules then show the order of the
-//! changes. At a node that still merges, they create unique users, which the conversion must keep.
+//! Concurrent clients that change users, for [`crate::check::users`].
+
+mod role;
 
 use super::cluster_client::{Clients, PORT};
+use super::formation::Layout;
 use super::resp::{argv, words};
 use super::world::World;
+use crate::check::users::{Change, verify};
 use crate::rng::Rng;
 use madsim::time::sleep;
 use std::net::SocketAddr;
@@ -20,21 +21,33 @@ const ATTEMPTS_MAX: usize = 40;
 const BEAT_US: u64 = 700_000;
 const JITTER_US: u64 = 10_000;
 
-struct Change {
-    name: String,
-    is_ordered: bool,
-    began_us: u64,
-    acknowledged_us: Option<u64>,
-    is_refused: bool,
-    /// For a transaction, this includes the user and the names of all users after the change.
-    reply: Vec<String>,
-}
+/// The hash of the password `a`.
+const HASH: &str = "ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb";
+/// The word that shows each right of [`USER`], and the rules that grant and revoke it.
+const RIGHTS: [(&str, &str, &str); 4] = [
+    ("+get", "+get", "-get"),
+    ("&news", "&news", "resetchannels"),
+    ("on", "on", "off"),
+    (HASH, ">a", "resetpass"),
+];
+/// A user that transactions create and delete.
+const TRANSIENT: &str = "transient";
 
-impl Change {
-    fn patterns(&self) -> Vec<&str> {
-        let words = self.reply.iter().flat_map(|it| it.split(' '));
-        words.filter_map(|it| it.strip_prefix('~')).collect()
+/// Returns the right that a change concerns, and its commands.
+fn ordered_change(
+    name: &str,
+    grants: bool,
+    is_transaction: bool,
+    rng: &mut Rng,
+) -> (&'static str, Vec<Vec<String>>) {
+    let mut append = argv(&["ACL", "SETUSER", USER, &format!("~{name}")]);
+    if is_transaction && rng.chance(0.3) {
+        let verb = if grants { "SETUSER" } else { "DELUSER" };
+        return (TRANSIENT, vec![append, argv(&["ACL", verb, TRANSIENT])]);
     }
+    let (right, grant, revocation) = *rng.pick(&RIGHTS);
+    append.push(String::from(if grants { grant } else { revocation }));
+    (right, vec![append])
 }
 
 pub struct Workload<'a, M> {
@@ -56,10 +69,11 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
             .await?;
         let began_us = world.now_us();
         let name = format!("{client}-{began_us}");
-        let mut request = vec![match is_ordered {
-            true => argv(&["ACL", "SETUSER", USER, &format!("~{name}")]),
-            false => argv(&["ACL", "SETUSER", &name]),
-        }];
+        let grants = rng.chance(0.5);
+        let (right, mut request) = match is_ordered {
+            true => ordered_change(&name, grants, reads, rng),
+            false => ("", vec![argv(&["ACL", "SETUSER", &name])]),
+        };
         if reads {
             request.insert(0, argv(&["MULTI"]));
             request.extend([
@@ -76,11 +90,13 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
             .unwrap_or_default();
         let reply = replies.last().map(words).unwrap_or_default();
         let first = reply.first().map_or("", String::as_str);
-        world.note_of(client, format_args!("n{machine} adds {name}: {first}"));
+        world.note_of(client, format_args!("n{machine} {request:?}: {first}"));
         let is_acknowledged = first == "OK" && (self.members)().contains(&machine);
         Some(Change {
             name,
             is_ordered,
+            right,
+            grants,
             began_us,
             acknowledged_us: is_acknowledged.then(|| world.now_us()),
             is_refused: first.contains("nothing was changed"),
@@ -110,17 +126,20 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
     pub async fn check_during<T>(&self, operator: impl Future<Output = T>, mut rng: Rng) -> T {
         let [a, b, c] = [0, 1, 2].map(|n| self.client(CLIENT + n, Rng::new(rng.u64())));
         let (result, a, b, c) = tokio::join!(operator, a, b, c);
-        let changes = Vec::from_iter([a, b, c].into_iter().flatten());
+        let mut changes = Vec::from_iter([a, b, c].into_iter().flatten());
         let mut verdict = Err("users cannot be changed after the faults".into());
         for _ in 0..ATTEMPTS_MAX {
             let takeovers = self.finalize().await.unwrap_or(0);
-            let last = self.change(CLIENT, true, &mut rng).await;
-            if let Some(last) = last.filter(|it| it.is_ordered && it.acknowledged_us.is_some()) {
-                self.world
-                    .record
-                    .count("ordered_changes", last.patterns().len() as u64);
+            let Some(last) = self.change(CLIENT, true, &mut rng).await else {
+                continue;
+            };
+            let is_final = last.is_ordered && last.acknowledged_us.is_some();
+            let count = last.patterns().len() as u64;
+            changes.push(last);
+            if is_final {
+                self.world.record.count("ordered_changes", count);
                 self.world.record.count("settings_takeovers", takeovers);
-                verdict = verify(&changes, &last);
+                verdict = verify(&changes);
                 break;
             }
         }
@@ -129,31 +148,49 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
     }
 }
 
-fn verify(changes: &[Change], last: &Change) -> Result<(), String> {
-    let order = last.patterns();
-    let place = |change: &Change| order.iter().position(|it| *it == change.name);
-    for change @ Change { name, .. } in changes {
-        let is_kept = place(change).is_some() || last.reply.contains(name);
-        if is_kept && change.is_refused {
-            return Err(format!(
-                "the refused change {name} of a user has taken effect"
-            ));
-        }
-        let Some(acknowledged_us) = change.acknowledged_us else {
-            continue;
-        };
-        if !is_kept {
-            return Err(format!("the change {name} of a user is lost"));
-        }
-        if change.is_ordered && !order.starts_with(&change.patterns()) {
-            return Err(format!(
-                "the change {name} of a user has seen another order"
-            ));
-        }
-        let later = changes.iter().filter(|it| it.began_us > acknowledged_us);
-        if later.filter_map(place).any(|at| Some(at) < place(change)) {
-            return Err(format!("a later change of a user precedes {name}"));
+/// Completes a new system's conversion before the faults, because a lost node would prevent it.
+pub async fn prepare(world: &World, clients: &Clients, layout: &Layout) {
+    if world.plan.is_upgraded() || world.plan.user_machines().is_empty() {
+        return;
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        clients
+            .tell(layout.addr(0), &["HOLDFAST", "FINALIZE"])
+            .await;
+        sleep(Duration::from_micros(BEAT_US)).await;
+        if role::epoch(world, 0).await > 0 {
+            return;
         }
     }
-    Ok(())
+    world.problem("a new system does not convert its users".into());
+}
+
+/// Runs `operator` in a system with a fixed layout, and changes users meanwhile if the plan says so.
+pub async fn during(
+    operator: impl Future<Output = ()>,
+    world: World,
+    clients: Clients,
+    layout: Layout,
+    rng: Rng,
+) {
+    let machines = world.plan.user_machines();
+    if machines.is_empty() {
+        return operator.await;
+    }
+    let workload = Workload {
+        world: &world,
+        clients: &clients,
+        members: || machines.clone(),
+    };
+    if world.plan.moves_settings_role() {
+        let moving = role::transfer(&world, &clients, &layout, rng.derive("role", 0));
+        workload
+            .check_during(async { tokio::join!(operator, moving) }, rng)
+            .await;
+    } else {
+        workload.check_during(operator, rng).await;
+        if role::epoch(&world, machines[0]).await > 1 {
+            world.problem("a shard took over the users, although slot 0 has not moved".into());
+        }
+    }
 }
