@@ -1,21 +1,21 @@
 //! Group commit: decides how long effects are batched before they become an entry of the shard's
 //! log.
+//!
+//! While an entry is in flight, the next one follows after half of a commit's duration. A write
+//! then waits for a quarter of a commit on average, and batches grow when the disks, the network or
+//! the cores are saturated. An entry also waits briefly for the clients that a commit has just
+//! answered.
 
-use crate::core::Core;
 use crate::core::RunState;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::migration::exec::ExecMigrations;
 use holdfast_raft_log::batch_sizes::varied;
+use std::ops::RangeInclusive;
 
-/// Maximum time for which effects are batched while an entry is in flight.
-const BATCH_MS: u64 = 4;
+/// Bounds of the interval between entries. Each costs all members a sync and several wakeups.
+const PACE_US: RangeInclusive<u64> = 1000..=4000;
 /// Maximum time for which an entry waits for the clients that the last commit answered.
 const GATHER_MS: u64 = 2;
-/// Number of uncommitted entries at which ample batches are no longer appended early.
-const OVERLAP_MAX: usize = 2;
-/// Longer commits count as this long, so that a stall is soon forgotten.
-const COMMIT_US_MAX: u64 = 10_000;
 /// Clients on other nodes may be too slow to write again before the batching deadline. When that
 /// happens, they are not waited for during this many commits.
 const FORWARDED_CLIENTS_SKIPPED: u8 = 200;
@@ -25,7 +25,7 @@ const FORWARDED_CLIENTS_SKIPPED: u8 = 200;
 /// own, and all others would have to wait for its commit.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCommit {
-    entry_at_ms: u64,
+    entry_at_us: u64,
     /// When the batch got its first effects.
     opened_us: Option<u64>,
     /// The end of the entry whose commit is being timed, and when it was appended.
@@ -91,7 +91,8 @@ impl GroupCommit {
     /// Completes the timing if its entry is `durable`.
     pub fn time_commit(&mut self, durable: JournalPos, now_us: u64) {
         if let Some((_, begun_us)) = self.timed.take_if(|(end, _)| *end <= durable) {
-            let took_us = now_us.saturating_sub(begun_us).min(COMMIT_US_MAX);
+            // The bound lets the average forget a stall soon.
+            let took_us = now_us.saturating_sub(begun_us).min(2 * PACE_US.end());
             self.commit_us = (self.commit_us * 7 + took_us) / 8;
         }
     }
@@ -101,11 +102,10 @@ impl GroupCommit {
         self.opened_us.get_or_insert(now_us);
     }
 
-    /// Returns whether to append the batch now, so that it commits while the commands of other
-    /// clients execute. That pays once the batch has been open for as long as a commit takes.
-    /// Batches therefore grow when the disks, the network or the cores are saturated.
-    pub fn is_ample(&self, in_flight: usize, now_us: u64) -> bool {
-        in_flight < OVERLAP_MAX && (self.opened_us).is_some_and(|at| now_us > at + self.commit_us)
+    /// Returns the interval between entries. An overdue commit counts before it ends.
+    fn pace_us(&self) -> u64 {
+        let pending_us = (self.timed).map_or(0, |(_, at)| self.entry_at_us.saturating_sub(at));
+        (self.commit_us.max(pending_us) / 2).clamp(*PACE_US.start(), *PACE_US.end())
     }
 
     /// Returns when to check for further writes.
@@ -118,17 +118,12 @@ impl GroupCommit {
         }
     }
 
-    /// Returns when the batched effects must be proposed: `batch_ms` after the last entry.
-    pub fn due_ms(&self, batch_ms: u64) -> u64 {
-        self.entry_at_ms + batch_ms
-    }
-
     /// Records that the batched effects have become an entry.
-    pub fn on_entry(&mut self, waiting: usize, now_ms: u64) {
+    pub fn on_entry(&mut self, waiting: usize, now_us: u64) {
         if std::mem::take(&mut self.has_forwarded_clients) && waiting < self.size {
             self.forwarded_clients_skipped = FORWARDED_CLIENTS_SKIPPED;
         }
-        self.entry_at_ms = now_ms;
+        self.entry_at_us = now_us;
         self.opened_us = None;
     }
 
@@ -139,27 +134,18 @@ impl GroupCommit {
 }
 
 /// Maximum batching delay if the effects are only imported slot data, which no client waits for.
-const BATCH_IMPORTS_MS: u64 = 10;
+const BATCH_IMPORTS_US: u64 = 10_000;
 
 /// Batched effects of this size become an entry immediately.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// Whether to keep collecting writes instead of putting the pending ones into a log entry now.
-///
-/// Writes are collected while an earlier entry is uncommitted. Every entry, however small,
-/// costs each member a disk write and the leader two messages. And an entry that is queued
-/// behind another would hardly commit sooner.
-///
-/// When the earlier entry commits, its clients are answered, and their next writes join the
-/// batch before it is appended. Any request from the control thread flushes the batch.
+/// Any request from the control thread flushes the batch.
 pub(crate) fn batches_effects(ex: &Executor) -> bool {
     let (waiting, effects) = (ex.core.holding.len(), ex.core.fx.len());
     let now_ms = ex.core.now.mono_ms();
     ex.core.shard.gated
-        && match ex.core.shard.journal.in_flight() {
-            0 => ex.group_commit.awaits_more(waiting, effects, now_ms),
-            _ => now_ms < ex.group_commit.due_ms(batch_ms(&ex.core, &ex.migrate)),
-        }
+        && (entry_due_us(ex).is_some() || ex.group_commit.awaits_more(waiting, effects, now_ms))
         && effects < varied(BATCH_BYTES_MAX, 32)
         && !has_ample_batch(ex)
         && !ex.migrate.exports_slots()
@@ -167,10 +153,14 @@ pub(crate) fn batches_effects(ex: &Executor) -> bool {
         && ex.core.run_state == RunState::Running
 }
 
-/// Whether clients wait for enough pending writes to justify a log entry of their own.
+/// Whether several clients have filled the batch for a whole interval. It then commits while the
+/// commands of other clients execute.
 fn has_ample_batch(ex: &Executor) -> bool {
-    let in_flight = ex.core.shard.journal.in_flight();
-    ex.core.holding.len() > 1 && ex.group_commit.is_ample(in_flight, ex.core.now.mono_us)
+    let (group, now_us) = (&ex.group_commit, ex.core.now.mono_us);
+    ex.core.holding.len() > 1
+        && group
+            .opened_us
+            .is_some_and(|at| now_us > at + group.pace_us())
 }
 
 /// Called between groups of clients. Returns whether the batch is large enough to be appended.
@@ -183,33 +173,43 @@ pub(crate) fn is_batch_ample(ex: &mut Executor) -> bool {
     has_ample_batch(ex)
 }
 
-pub(crate) fn batch_ms(core: &Core, migrate: &ExecMigrations) -> u64 {
-    match migrate.has_only_moved_data(core) {
-        true => BATCH_IMPORTS_MS,
-        false => BATCH_MS,
+/// Returns the time until which an entry in flight delays the next one, unless that has passed.
+pub(crate) fn entry_due_us(ex: &Executor) -> Option<u64> {
+    if ex.core.shard.journal.in_flight() == 0 {
+        return None;
     }
+    let interval_us = match ex.migrate.has_only_moved_data(&ex.core) {
+        true => BATCH_IMPORTS_US,
+        false => ex.group_commit.pace_us(),
+    };
+    Some(ex.group_commit.entry_at_us + interval_us).filter(|at| *at > ex.core.now.mono_us)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn commit(group_commit: &mut GroupCommit, at_us: u64, took_us: u64) {
-        group_commit.time_entry(JournalPos(at_us), at_us);
-        group_commit.time_commit(JournalPos(at_us), at_us + took_us);
+    #[test]
+    fn the_interval_is_half_of_a_commit_within_bounds() {
+        let mut group = GroupCommit::default();
+        for (took_us, pace_us) in [(400, 1000), (3000, 1500), (90_000, 4000), (400, 1000)] {
+            for at_us in (1..60).map(|n| n * 100_000) {
+                group.time_entry(JournalPos(at_us), at_us);
+                group.time_commit(JournalPos(at_us), at_us + took_us);
+            }
+            assert!(group.pace_us().abs_diff(pace_us) < 20, "{took_us}");
+        }
     }
 
     #[test]
-    fn batches_grow_with_the_duration_of_commits() {
-        let mut g = GroupCommit::default();
-        for took_us in [400, 3000, 400] {
-            (1..60).for_each(|n| commit(&mut g, n * 10_000, took_us));
-            g.on_entry(0, 0);
-            assert!(!g.is_ample(0, u64::MAX));
-            g.on_effects(0);
-            g.on_effects(took_us);
-            assert!(g.is_ample(1, took_us + 20) && !g.is_ample(1, took_us - 20));
-            assert!(!g.is_ample(OVERLAP_MAX, u64::MAX));
-        }
+    fn entries_slow_down_during_a_stall() {
+        let (mut group, mut now_us) = (GroupCommit::default(), 0);
+        let intervals = [(); 8].map(|()| {
+            group.on_entry(0, now_us);
+            group.time_entry(JournalPos(now_us), now_us);
+            now_us += group.pace_us();
+            group.pace_us()
+        });
+        assert_eq!(intervals, [1000, 1000, 1000, 1500, 2250, 3375, 4000, 4000]);
     }
 }

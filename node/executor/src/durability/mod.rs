@@ -38,7 +38,7 @@ pub(crate) use commit::fail_held_writes;
 pub(crate) use commit::{
     end_log_read, expire_held, track_uncommitted, watch_election, watch_leader, watch_quorum,
 };
-pub(crate) use group_commit::{batch_ms, batches_effects, is_batch_ample};
+pub(crate) use group_commit::{batches_effects, entry_due_us, is_batch_ample};
 pub(crate) use large_writes::{execute_logged_writes, logs_first};
 #[cfg(test)]
 pub(crate) use large_writes::{on_parts_logged, restart_large_writes};

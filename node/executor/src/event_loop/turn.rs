@@ -42,11 +42,9 @@ impl Executor {
             at = at.min(deadline);
         }
         if !self.core.fx.is_empty() {
-            at = at.min(match self.core.shard.journal.in_flight() {
-                0 => self.group_commit.next_look_ms(self.core.now.mono_ms()),
-                _ => self
-                    .group_commit
-                    .due_ms(durability::batch_ms(&self.core, &self.migrate)),
+            at = at.min(match self.next_entry_us() {
+                Some(due_us) => due_us.div_ceil(1000),
+                None => self.group_commit.next_look_ms(self.core.now.mono_ms()),
             });
         }
         if self.aof.gathers() {
@@ -97,6 +95,15 @@ impl Executor {
             at = at.min(due.max(self.core.now.mono_ms()));
         }
         at.min(self.core.pause.map_or(u64::MAX, |p| p.until_ms))
+    }
+
+    /// Returns when the batched writes are due, if they wait behind a log entry in flight.
+    /// [`Executor::next_deadline_ms`] includes this time, rounded up.
+    pub fn next_entry_us(&self) -> Option<u64> {
+        match self.core.fx.is_empty() {
+            true => None,
+            false => durability::entry_due_us(self),
+        }
     }
 
     /// Whether this node of a durable shard is idle: the periodic work has just run and every

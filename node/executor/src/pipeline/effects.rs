@@ -139,7 +139,7 @@ impl Executor {
         fx.clear_turn();
         self.core.fx = fx;
         let waiting = self.core.holding.len();
-        self.group_commit.on_entry(waiting, self.core.now.mono_ms());
+        self.group_commit.on_entry(waiting, self.core.now.mono_us);
         if self.core.shard.gated {
             let end = self.core.shard.journal.position();
             self.group_commit.time_entry(end, self.core.now.mono_us);

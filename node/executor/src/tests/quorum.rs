@@ -106,8 +106,9 @@ fn effects_are_batched_while_an_entry_is_in_flight() {
     );
     t.send(a, "SET x 4\n");
     assert!(t.entries().is_empty());
-    assert!(t.ex.next_deadline_ms() <= t.now.mono_ms() + 4);
-    t.pass(4);
+    assert_eq!(t.ex.next_entry_us(), Some(t.now.mono_us + 1000));
+    assert!(t.ex.next_deadline_ms() <= t.now.mono_ms() + 1);
+    t.pass(1);
     assert_eq!(t.entries().len(), 1, "not for longer than a moment");
     t.commit_all();
     t.ex.end_turn();

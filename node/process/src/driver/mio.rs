@@ -13,6 +13,7 @@ mod closed;
 mod threads;
 
 use super::Clock;
+use super::alarm::Alarm;
 use super::catch_up::{CatchUp, has_unread};
 use super::hang_ups::HangUps;
 use super::io_thread::Sleeper;
@@ -35,7 +36,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const WAKER: Token = Token(0);
-const FIRST_LISTENER: usize = 1;
+const ALARM: usize = 1;
+const FIRST_LISTENER: usize = 2;
 const FIRST_CONNECTION: usize = 64;
 const READS_AND_WRITES: Interest = Interest::READABLE.add(Interest::WRITABLE);
 /// Maximum size of one read into the shared buffer.
@@ -243,6 +245,7 @@ impl MioDriver {
     /// Fails if `epoll` fails.
     pub fn run(mut self) -> io::Result<Executor> {
         let mut events = Events::with_capacity(EVENTS_MAX);
+        let mut alarm = Alarm::new(self.poll.registry(), Token(ALARM))?;
         let mut yielding = Yielding::default();
         let mut log = crate::logging::CatchUp::new();
         loop {
@@ -252,6 +255,11 @@ impl MioDriver {
                 let timeout = self.timeout();
                 if !timeout.is_zero() && self.executor.takes_input() {
                     sleep = Some((self.clock.now().mono_us, timeout.as_micros() as u64));
+                }
+                if !timeout.is_zero()
+                    && let Some(due_us) = self.executor.next_entry_us()
+                {
+                    alarm.set(due_us, self.clock.now().mono_us)?;
                 }
                 let polled = self.poll.poll(&mut events, Some(timeout));
                 self.remotes.get_up();
@@ -271,6 +279,7 @@ impl MioDriver {
             for event in &events {
                 match event.token().0 {
                     0 => woken = true,
+                    ALARM => {}
                     n if n < FIRST_CONNECTION => self.accept_pending = true,
                     n if is_link(n) => {
                         let is_readable = event.is_readable() || event.is_error();

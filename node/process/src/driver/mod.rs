@@ -1,5 +1,6 @@
 //! The drivers, which move bytes between sockets and the executor and supply the current time.
 
+mod alarm;
 mod catch_up;
 mod hang_ups;
 mod io_thread;
