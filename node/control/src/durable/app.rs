@@ -512,6 +512,8 @@ impl App for ShardApp {
         if let Some(task) = self.shard.resync.intercept(&path) {
             return Ok(task);
         }
+        // The snapshot must include the remaining slices of the last batch.
+        self.shard.settle().await?;
         let begun = self.shard.run(BeginShardSnapshot).await?;
         begun.ok_or_else(|| {
             io::Error::other("nothing new to snapshot, or a snapshot is in progress")
@@ -617,6 +619,17 @@ mod tests {
                 .join(vec![entry(3, other, 9)])
                 .is_err()
         );
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_waits_for_the_last_batch() {
+        let (executor, mut inbox) = executor_queue(Wake::Channel);
+        let mut app = ShardApp::new(shard_of(executor), PathBuf::new());
+        let (_tell, outcome) = oneshot::channel();
+        *app.shard.turn.lock().await = PendingApply::Batch(outcome);
+        let begun = app.begin_snapshot(PathBuf::new());
+        assert!(tokio::time::timeout(Duration::ZERO, begun).await.is_err());
+        assert!(inbox.try_next().is_none());
     }
 
     /// After an entry fails to apply, every caller must get an error that names that entry. Several
