@@ -167,8 +167,10 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
     if let Some(id) = export.snapshot.filter(|_| !waits) {
         let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
         let until_us = core.host.thread_cpu_us() + step_us;
+        let long_bytes = export.stream.long_bytes();
+        let encoded = |it: &Stream| it.gathered() + (it.long_bytes() - long_bytes) as usize;
         loop {
-            let before = export.stream.gathered();
+            let before = encoded(&export.stream);
             match core.engine.snapshot_step(id, step_keys) {
                 SnapshotProgress::More => {}
                 SnapshotProgress::Done => {
@@ -186,11 +188,11 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
             }
             // Stop after a step that found no keys. Such steps are cheap, but looping over many
             // of them would still delay clients.
-            let has_keys = export.stream.gathered() > before;
+            let has_keys = encoded(&export.stream) > before;
             if done || step_keys == 1 || !has_keys {
                 break;
             }
-            let is_full = export.stream.gathered() >= varied(STEP_BYTES, 64);
+            let is_full = encoded(&export.stream) >= varied(STEP_BYTES, 64);
             if is_full || core.host.thread_cpu_us() >= until_us {
                 break;
             }

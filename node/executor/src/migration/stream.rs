@@ -119,6 +119,7 @@ struct Inner {
     ready: Blocks,
     taken_bytes: u64,
     caused_bytes: u64,
+    long_bytes: u64,
     deferred: BTreeMap<u16, Deferred>,
     keys: u64,
     /// Keys not yet written to `ready`. All belong to `chunk_db`.
@@ -252,6 +253,11 @@ impl Stream {
     /// Returns what writes have added so far: their effects, and the keys that had to precede them.
     pub(crate) fn caused_bytes(&self) -> u64 {
         self.lock().caused_bytes
+    }
+
+    /// Returns how much has been encoded of the large keys that are sent whole, finished or not.
+    pub(crate) fn long_bytes(&self) -> u64 {
+        self.lock().long_bytes
     }
 
     /// Returns the number of snapshot keys written to the stream.
@@ -400,7 +406,9 @@ impl SnapshotSink for KeySink {
             return None;
         }
         if let Some(mut long) = long {
+            let before = long.bytes();
             next = long.step(whole, from);
+            inner.long_bytes += (long.bytes() - before) as u64;
             match next {
                 Some(_) => self.long = Some(long),
                 None => inner.put_encoded(db, long.finish()),

@@ -2,7 +2,8 @@
 //!
 //! While the job has a backlog, writers earn one byte for every two that the target executes. The
 //! other half of the link carries the keys and then drains the backlog. Waits are short, because
-//! they end with the target's next progress and not with the backlog.
+//! they end with the target's next progress and not with the backlog. A large key that is sent whole
+//! shows no progress until it is loaded, so it earns its credit in advance, as it is encoded.
 //!
 //! Short commands such as `ZUNIONSTORE` can take long to execute, so the final pause could time out
 //! on a small backlog. After the snapshot, writers therefore also wait while the target lags in time.
@@ -37,6 +38,8 @@ struct Sample {
     /// See [`Stream::caused_bytes`](super::stream::Stream::caused_bytes).
     caused: u64,
     executed: u64,
+    /// See [`Stream::long_bytes`](super::stream::Stream::long_bytes).
+    long: u64,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +47,8 @@ pub(super) struct Throttle {
     last: Sample,
     /// What writers have added beyond their share.
     debt_bytes: u64,
+    /// The bytes that have earned credit before their execution.
+    advance_bytes: u64,
     /// When the target last made progress, or had no backlog.
     progress_ms: Option<u64>,
     /// What writers have added during the current stall.
@@ -65,7 +70,9 @@ impl Throttle {
     fn update(&mut self, sample: Sample, has_backlog: bool, is_full: bool, now_ms: u64) {
         let last = std::mem::replace(&mut self.last, sample);
         let (caused, executed) = (sample.caused - last.caused, sample.executed - last.executed);
-        if executed > 0 || !has_backlog {
+        let encoded = sample.long - last.long;
+        self.advance_bytes = (self.advance_bytes + encoded).saturating_sub(executed);
+        if executed > 0 || encoded > 0 || !has_backlog {
             (self.progress_ms, self.stall_bytes) = (None, 0);
         }
         let is_stalled =
@@ -79,7 +86,8 @@ impl Throttle {
             self.debt_bytes = self.debt_bytes.min(burst);
         }
         self.debt_bytes = self.debt_bytes.saturating_sub(executed / 2);
-        self.is_closed = has_backlog && !is_stalled && (is_full || self.debt_bytes > burst);
+        let is_in_debt = self.debt_bytes > burst + self.advance_bytes / 2;
+        self.is_closed = has_backlog && !is_stalled && (is_full || is_in_debt);
     }
 }
 
@@ -104,6 +112,7 @@ pub(crate) fn throttle_exports(ex: &mut Executor) {
         let has_backlog = export.flow.in_flight() as usize + deferred > tolerated;
         let sample = Sample {
             caused: export.stream.caused_bytes(),
+            long: export.stream.long_bytes(),
             executed: export.flow.executed.load(Ordering::Relaxed),
         };
         let (was_closed, throttle) = (export.throttle.is_closed, &mut export.throttle);
@@ -191,6 +200,33 @@ mod tests {
         ];
         let late = samples.map(|(executed, left, ms)| throttle.is_late(executed, left, ms));
         assert_eq!(late, [false, false, false, true, false]);
+    }
+
+    #[test]
+    fn a_long_key_earns_its_credit_once_and_in_advance() {
+        let mut throttle = Throttle::default();
+        let samples = [
+            [20, 0, 40],
+            [50, 0, 100],
+            [60, 0, 100],
+            [60, 100, 100],
+            [60, 120, 100],
+        ];
+        let closed = samples.map(|mib: [u64; 3]| {
+            let [caused, executed, long] = mib.map(|it| it << 20);
+            throttle.update(
+                Sample {
+                    caused,
+                    executed,
+                    long,
+                },
+                true,
+                false,
+                0,
+            );
+            throttle.is_closed
+        });
+        assert_eq!(closed, [false, false, true, true, false]);
     }
 
     #[test]

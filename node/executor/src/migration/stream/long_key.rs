@@ -50,6 +50,10 @@ impl LongKey {
         next
     }
 
+    pub fn bytes(&self) -> usize {
+        self.command.len()
+    }
+
     pub fn finish(self) -> Buffer {
         let LongKey {
             mut command,
