@@ -288,6 +288,10 @@ impl Host for StdHost {
         crate::files::jobs::spawn(self, job);
     }
 
+    fn spawn_decoding(&self, job: FileJob) {
+        crate::files::jobs::spawn_detached(self, "key-decoding", job);
+    }
+
     fn prepare_tls(&self, config: &Config) -> Result<InstallTls, String> {
         let (tls, prepared) = (self.tls.clone(), Tls::prepare(config)?);
         Ok(Box::new(move || tls.put(prepared)))

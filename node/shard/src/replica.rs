@@ -347,7 +347,7 @@ impl Replica {
         let payload = entry
             .payload
             .as_ref()
-            .filter(|_| self.units.is_any_open())?;
+            .filter(|_| self.units.is_any_open() && self.contains < Some(entry.index))?;
         let Body::Unit { unit, .. } = Entry::decode(payload.clone(), self.knows).ok()?.body else {
             return None;
         };

@@ -211,10 +211,18 @@ impl Engine {
         self.offered.sort_unstable_by_key(|text| text.as_ptr());
     }
 
-    /// Offers the decoded keys of a chunk until [`withdraw`](Self::withdraw) is called.
+    /// Offers the decoded keys of a chunk until [`withdraw_decoded`](Self::withdraw_decoded).
     /// [`load_chunk`](Self::load_chunk) takes them if it gets the same buffer.
     pub fn offer_decoded(&mut self, chunk: Arc<Vec<u8>>, keys: LoadBatch) {
         self.decoded = Some(Box::new((chunk, keys)));
+    }
+
+    /// Frees the offered keys in the background, unless they have been loaded.
+    #[inline]
+    pub fn withdraw_decoded(&mut self) {
+        if let Some(unused) = self.decoded.take() {
+            self.free_elsewhere(unused);
+        }
     }
 
     /// Returns whether any buffers are on offer.
@@ -226,7 +234,6 @@ impl Engine {
     /// Releases the buffers passed to `offer`. Call this after the command has executed.
     pub fn withdraw(&mut self) {
         self.offered.clear();
-        self.decoded = None;
     }
 
     /// Sets whether subsequent commands skip access tracking (`CLIENT NO-TOUCH`). Returns the
@@ -327,6 +334,7 @@ impl Engine {
         } else {
             (command.run)(self, call)
         };
+        self.snapshots.end_write();
         let mut outcome = result.unwrap_or_else(|error| call.fail(reply_start, &error));
         if call.fx.enabled() && call.fx.dirty() != dirty && !call.fx.explicit {
             // A failed command must not be propagated: it would fail on replicas too and halt them.

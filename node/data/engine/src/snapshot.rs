@@ -212,6 +212,7 @@ impl Snapshots {
     #[inline]
     pub fn on_command(&mut self, writes: bool) {
         self.reads_matter = self.among_effects && writes;
+        self.frozen.write = None;
     }
 
     /// Must be called when a command reads an entry. Captures the entry if the command's effects

@@ -333,6 +333,9 @@ pub trait Host: Send {
     /// Runs `job` on another thread, and then sends `CollectFileResults` to the executor.
     fn spawn_file_job(&self, _job: FileJob) {}
 
+    /// Like [`Host::spawn_file_job`], for decoding imported keys. No job waits for another.
+    fn spawn_decoding(&self, _job: FileJob) {}
+
     /// Reads the files of a TLS configuration, and validates it.
     ///
     /// # Errors

@@ -210,15 +210,23 @@ pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -
     }
     if holds_all_writes(&ex.core) {
         ex.huge_values.await_one(&ex.core);
+        ex.apply_slices
+            .on_end(ex.core.host.thread_cpu_us(), ex.core.stats.turns, false);
         return AppliedBatch {
             rest: entries,
             is_disk_behind: true,
             ..AppliedBatch::default()
         };
     }
-    let length_ns = ex.apply_slices.length_ns(ex.core.host.thread_cpu_us());
+    let turn = ex.core.stats.turns;
+    let length_ns = ex
+        .apply_slices
+        .length_ns(ex.core.host.thread_cpu_us(), turn);
     let batch = apply_portion(ex, entries, Portion::Slice { length_ns });
-    ex.apply_slices.on_end(ex.core.host.thread_cpu_us());
+    let waits = batch.is_decoding || batch.is_disk_behind || batch.has_diverged;
+    let is_behind = !batch.rest.is_empty() && !waits;
+    ex.apply_slices
+        .on_end(ex.core.host.thread_cpu_us(), turn, is_behind);
     batch
 }
 
@@ -262,6 +270,7 @@ fn apply_portion(
         let replica = journal.replica_mut();
         state.stale = (ex.repair.as_mut()).map(|it| std::mem::take(&mut it.stale));
         let applied = apply::apply(&mut ex.core.engine, replica, entry, now_ms, &mut state);
+        ex.core.engine.withdraw_decoded();
         if let Some(repair) = &mut ex.repair {
             repair.on_applied(&applied, state.stale.take());
             batch.has_diverged = !repair.awaits_entry_after(entry.index);

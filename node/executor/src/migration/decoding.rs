@@ -1,12 +1,12 @@
 //! Decodes a large chunk of imported keys on another thread, while its command or log entry waits.
 //!
-//! This only saves time. If it fails, or if the host has no threads, the engine decodes the chunk.
+//! If the host has no threads, the engine decodes the chunk.
 
 use crate::core::Core;
 use crate::core::engine::dump_codec;
 use crate::core::host::Host;
 use crate::memory::margin::Allowance;
-use holdfast_engine::{Engine, LoadBatch};
+use holdfast_engine::{BadPayload, Engine, LoadBatch};
 use holdfast_resp::Memory;
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,7 @@ const CHUNK_BYTES_MIN: usize = 1 << 20;
 pub(crate) struct Decoding {
     chunk: Arc<Vec<u8>>,
     /// The job holds the other reference until it ends.
-    keys: Arc<Mutex<Option<LoadBatch>>>,
+    keys: Arc<Mutex<Option<Result<LoadBatch, BadPayload>>>>,
 }
 
 impl Decoding {
@@ -29,12 +29,13 @@ impl Decoding {
         let mut batch = LoadBatch::new(core.engine.placer());
         let keys = Arc::new(Mutex::new(None));
         let (input, output) = (chunk.clone(), keys.clone());
-        core.host.spawn_file_job(Box::new(move |host: &dyn Host| {
+        core.host.spawn_decoding(Box::new(move |host: &dyn Host| {
             let room = || Allowance::Margin(host).room();
-            if codec.read_keys(0, &input, &mut batch, &room).is_ok()
-                && let Ok(mut keys) = output.lock()
-            {
-                *keys = Some(batch);
+            let read = codec
+                .read_keys(0, &input, &mut batch, &room)
+                .map(|()| batch);
+            if let Ok(mut keys) = output.lock() {
+                *keys = Some(read);
             }
         }));
         Decoding { chunk, keys }
@@ -44,10 +45,17 @@ impl Decoding {
         Arc::strong_count(&self.keys) > 1
     }
 
-    /// Passes the result to the engine, which is about to load the chunk.
-    pub fn finish(self, engine: &mut Engine) {
-        if let Some(keys) = self.keys.lock().ok().and_then(|mut it| it.take()) {
-            engine.offer_decoded(self.chunk, keys);
-        }
+    pub fn has_succeeded(&self) -> bool {
+        self.keys.lock().is_ok_and(|it| matches!(*it, Some(Ok(_))))
+    }
+
+    /// Offers the keys to the engine, which is about to load the chunk. The caller withdraws them.
+    pub fn finish(self, engine: &mut Engine) -> Result<(), String> {
+        let read = self.keys.lock().ok().and_then(|mut it| it.take());
+        let keys = read
+            .ok_or("A key could not be decoded")?
+            .map_err(BadPayload::into_chunk_error)?;
+        engine.offer_decoded(self.chunk, keys);
+        Ok(())
     }
 }

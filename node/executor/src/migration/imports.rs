@@ -399,7 +399,8 @@ pub(crate) fn awaits_decoding(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) -
 
 /// Returns whether a decoded chunk should be logged in parts first, like a client's large write.
 pub(crate) fn is_logged_first(ex: &Executor, conn: ConnId, argv: &[&[u8]]) -> bool {
-    let is_decoded = |it: &Import| !it.closed && it.decoding.is_some();
+    let is_decoded =
+        |it: &Import| !it.closed && it.decoding.as_ref().is_some_and(Decoding::has_succeeded);
     matches!(argv, [KEYS_EFFECT, chunk] if chunk.len() >= LOGGED_FIRST_BYTES_MIN)
         && ex.migrate.imports.get(&conn).is_some_and(is_decoded)
         && !ex.core.role().is_replica()
@@ -416,19 +417,21 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     // Imported keys cannot be evicted, so enforce the memory limits here. Otherwise all members
     // would run out of memory together.
     let mut bytes: usize = argv.iter().map(|it| it.len()).sum();
-    let mut stored_bytes = bytes;
+    let (mut stored_bytes, mut decoded) = (bytes, Ok(()));
     if let Some(decoding) = ex
         .migrate
         .imports
         .get_mut(&conn)
         .and_then(|it| it.decoding.take())
     {
-        decoding.finish(&mut ex.core.engine);
+        decoded = decoding.finish(&mut ex.core.engine);
         // The value, which is one of three copies, already counts as used memory.
         (bytes, stored_bytes) = (bytes / 3 * 2, 0);
     }
     let (mut words, mut took_ns) = (argv.len(), 0);
-    let result = if ex.upstream.is_being_replaced() {
+    let result = if decoded.is_err() {
+        decoded
+    } else if ex.upstream.is_being_replaced() {
         // The replica that is taking over has been given the final offset, so the replication
         // stream must not grow.
         Err("A failover is in progress".into())
@@ -450,6 +453,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
     } else {
         Err("Ran out of memory (OOM): this node has reached the limit of its host".into())
     };
+    ex.core.engine.withdraw_decoded();
     let Some(import) = ex.migrate.imports.get_mut(&conn) else {
         return;
     };

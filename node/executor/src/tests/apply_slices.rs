@@ -51,7 +51,14 @@ fn a_follower_returns_the_entries_that_exceed_its_slice() {
 #[test]
 fn a_slice_outlasts_the_other_work_before_it() {
     let mut slices = Slices::default();
-    slices.on_end(1_000_000);
-    assert!(slices.length_ns(1_000_100) < 5_000_000);
-    assert!(slices.length_ns(1_050_000) > 50_000_000);
+    slices.on_end(1_000_000, 0, true);
+    assert!(slices.length_ns(1_000_100, 1) < 5_000_000);
+    assert!(slices.length_ns(1_050_000, 100) > 50_000_000);
+}
+
+#[test]
+fn only_long_turns_lengthen_the_first_slice_of_a_batch() {
+    let slices = Slices::default();
+    assert!(slices.length_ns(10_000_000, 100_000) < 5_000_000);
+    assert!(slices.length_ns(100_000, 2) > 100_000_000);
 }

@@ -57,7 +57,7 @@ impl Host for Jobs {
         true
     }
 
-    fn spawn_file_job(&self, job: FileJob) {
+    fn spawn_decoding(&self, job: FileJob) {
         self.0.lock().unwrap().push(job);
     }
 }
@@ -83,8 +83,8 @@ fn command() -> Vec<u8> {
     command
 }
 
-/// Returns a target that is logging the key `k`, and the link, on which the key `{k}2` follows.
-fn logging_target() -> (Test, ConnId) {
+/// Returns a target that has decoded `command`, and the link, on which the key `{k}2` follows.
+fn target_after(command: &[u8]) -> (Test, ConnId) {
     let mut t = Test::with(
         true,
         &[("cluster-enabled", "yes"), ("durability", "quorum")],
@@ -99,10 +99,15 @@ fn logging_target() -> (Test, ConnId) {
     ));
     t.ex.core.shard.journal = AnyJournal::Mock(Box::<UnitJournal>::default());
     let jobs = Jobs::install(&mut t);
-    t.send_bytes(link, &command());
+    t.send_bytes(link, command);
     t.send(link, "SET {k}2 v\n");
     jobs.run();
     t.drive(3, 1);
+    (t, link)
+}
+
+fn logging_target() -> (Test, ConnId) {
+    let (mut t, link) = target_after(&command());
     assert!(!journal(&mut t).proposed.is_empty());
     assert!(!t.ex.core.key_exists(0, b"k") && !t.ex.core.key_exists(0, b"{k}2"));
     (t, link)
@@ -152,4 +157,13 @@ fn a_follower_returns_an_entry_until_its_key_is_decoded() {
     jobs.run();
     assert!(apply_committed(&mut t.ex, done.rest).is_plain());
     assert!(t.ex.core.engine.stored(1, b"k").is_some());
+}
+
+#[test]
+fn a_chunk_that_cannot_be_decoded_is_not_logged() {
+    let (chunk, mut command) = (vec![100_u8; 3 << 20], Vec::new());
+    holdfast_resp::write::command(&mut command, &[KEYS_EFFECT, &chunk[..]]);
+    let (mut t, _) = target_after(&command);
+    assert!(journal(&mut t).proposed.is_empty());
+    assert!(!t.ex.core.key_exists(0, b"{k}2"));
 }

@@ -2,7 +2,7 @@
 //! Large imported keys are decoded in the same way.
 
 use crate::host::StdHost;
-use holdfast_executor::core::host::FileJob;
+use holdfast_executor::core::host::{FileJob, Host};
 use holdfast_executor::mailbox::ToExecutor;
 use holdfast_executor::requests::{Ask, CollectFileResults};
 use holdfast_os::affinity::{self, Part};
@@ -15,11 +15,20 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 
-/// Starts `job`. If the system refuses a thread, runs it on the calling one.
+/// Starts a job that [`finish`] waits for.
 pub fn spawn(host: &StdHost, job: FileJob) {
     RUNNING.fetch_add(1, Ordering::Relaxed);
+    let counted = move |host: &dyn Host| {
+        job(host);
+        RUNNING.fetch_sub(1, Ordering::Relaxed);
+    };
+    spawn_detached(host, "config-files", Box::new(counted));
+}
+
+/// Starts `job`. If the system refuses a thread, runs it on the calling one.
+pub fn spawn_detached(host: &StdHost, name: &str, job: FileJob) {
     let ((sender, receiver), copy) = (mpsc::channel(), host.clone());
-    let thread = std::thread::Builder::new().name("config-files".into());
+    let thread = std::thread::Builder::new().name(name.into());
     // A failure drops the receiver.
     let _ = thread.spawn(move || {
         affinity::join(Part::Beside);
@@ -32,7 +41,6 @@ pub fn spawn(host: &StdHost, job: FileJob) {
 
 fn run(host: &StdHost, job: FileJob) {
     job(host);
-    RUNNING.fetch_sub(1, Ordering::Relaxed);
     if let Some(executor) = &host.executor {
         let request = CollectFileResults().request(None);
         // If the queue is full, the executor's timer collects the result.

@@ -113,6 +113,19 @@ fn keys_of_all_kinds_move_and_each_member_has_them() {
     let large = vec![b'v'; 5 << 20];
     let reply = client.try_call(&[b"SET", b"{b}large", &large]);
     assert!(reply.is_ok_and(|reply| reply.is_ok()));
+    // Module values of 3 MiB, which other threads decode.
+    client.ok("JSON.SET {b}json $ []");
+    for n in 0..24 {
+        let item = format!(r#"{{"{n}":"{}"}}"#, "x".repeat(128 << 10));
+        for line in [
+            format!("JSON.ARRAPPEND {{b}}json $ {item}"),
+            format!("VADD {{b}}vectors VALUES 2 {n} 9 e{n} SETATTR {item}"),
+        ] {
+            let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            let reply = client.try_call(&argv).expect("a reply");
+            assert!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+        }
+    }
 
     let digest = |cluster: &Cluster, node: NodeRef| {
         let mut client = Client::connect(cluster.port(node)).ok()?;

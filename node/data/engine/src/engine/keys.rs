@@ -111,6 +111,7 @@ impl Engine {
         self.snapshots.secure(call.db, place.slot, entry);
         self.retained.keep(call.db, entry);
         self.uncommitted.note(key);
+        self.snapshots.begin_write(call.db, entry);
         if note {
             evict::accessed(&how, call, entry);
         }
@@ -173,6 +174,7 @@ impl Engine {
         self.snapshots.secure(db, place.slot, &mut entry);
         self.retained.keep(db, &entry);
         self.uncommitted.note(key);
+        self.snapshots.on_removed(db, &entry);
         self.feed.changed(db, key);
         self.garbage.values.extend(entry.take_if_large());
         entry.free(&mut self.slabs);

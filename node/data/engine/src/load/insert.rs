@@ -28,6 +28,17 @@ fn prefetch_batch(bytes: &[u8], keys: &[LoadKey], at: usize) {
     }
 }
 
+impl BadPayload {
+    /// Returns the reason why a chunk of keys cannot be loaded.
+    pub fn into_chunk_error(self) -> String {
+        match self {
+            BadPayload::NoMemory => "Ran out of memory (OOM) for a key".into(),
+            BadPayload::Malformed(reason) => reason,
+            BadPayload::VersionOrChecksum => "keys of another version".into(),
+        }
+    }
+}
+
 impl Engine {
     /// Returns a `Placer` for building batches for this engine.
     pub fn placer(&self) -> Placer {
@@ -166,8 +177,11 @@ impl Engine {
         let placer = self.placer();
         let kept = self.chunk.take().filter(|batch| batch.placer == placer);
         let mut batch = kept.unwrap_or_else(|| LoadBatch::new(placer));
-        let decoded = self.decoded.take_if(|it| std::ptr::eq(&it.0[..], chunk));
-        let read = match decoded.map(|it| it.1).filter(|it| it.placer == placer) {
+        let decoded = self
+            .decoded
+            .take_if(|it| std::ptr::eq(&it.0[..], chunk) && it.1.placer == placer);
+        let is_offered = decoded.is_some();
+        let read = match decoded.map(|it| it.1) {
             Some(decoded) => {
                 batch = decoded;
                 batch.keys.iter_mut().for_each(|key| key.db = db.into());
@@ -177,14 +191,16 @@ impl Engine {
         };
         let mut keys = batch.keys.iter();
         let result = match read {
-            Err(BadPayload::NoMemory) => Err("Ran out of memory (OOM) for a key".into()),
-            Err(BadPayload::Malformed(reason)) => Err(reason),
-            Err(BadPayload::VersionOrChecksum) => Err("keys of another version".into()),
+            Err(error) => Err(error.into_chunk_error()),
             Ok(()) => keys.try_for_each(|key| judge(key.slot, key.content.ty())),
         };
         let result = result.and_then(|()| self.load_moved(db, &mut batch, now_ms, show));
-        batch.clear();
-        self.chunk = Some(batch);
+        if is_offered && result.is_err() {
+            self.free_elsewhere(batch);
+        } else {
+            batch.clear();
+            self.chunk = Some(batch);
+        }
         result
     }
 

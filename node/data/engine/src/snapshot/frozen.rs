@@ -8,15 +8,15 @@
 //! Otherwise the collection is not frozen. If the room disappears later, writes to large collections
 //! wait, and one that cannot wait [ends the snapshots](super::overflow) that hold frozen copies.
 //!
-//! A module value does not report the parts that it copies, so its whole
-//! size is reserved, and exempt from `maxmemory`, until the frozen copy has been freed.
+//! A module value does not report the parts that it copies. Instead, what writes to it allocate is
+//! exempt from `maxmemory`, up to its size, until the frozen copy has been freed.
 //!
 //! Once the copies are freed, the collection is *thawed*: its remaining parts lose the indirection and
 //! the memory that sharing has added.
 
 use std::collections::VecDeque;
 
-use holdfast_heap::{Mover, Relocate};
+use holdfast_heap::{Mover, Relocate, thread_balance};
 
 use super::Snapshots;
 use super::large::{Large, Place, exceeds, is_huge};
@@ -82,6 +82,7 @@ pub(super) struct Frozen {
     pub expiry: Option<u64>,
     pub access: u32,
     size: Size,
+    number: u64,
     reservation: Option<Reservation>,
 }
 
@@ -101,6 +102,10 @@ pub(crate) struct FrozenMemory {
     /// Copies that are no longer needed, and wait to be freed.
     pub released: Vec<Value>,
     total: Size,
+    /// The number of the latest copy.
+    latest: u64,
+    /// The number of the copy whose module value is being changed, and the thread's balance before.
+    pub(super) write: Option<(u64, isize)>,
     /// The keys to thaw, each after its stable database number and its slot.
     thawing: VecDeque<(u16, u16, Box<[u8]>)>,
     /// The position in the first of them.
@@ -169,6 +174,60 @@ impl FrozenMemory {
 }
 
 impl Snapshots {
+    /// Measures what the command allocates from now on, if `entry` is a frozen module value.
+    #[inline]
+    pub fn begin_write(&mut self, db: u16, entry: &Entry) {
+        if self.frozen.is_in_use() {
+            self.end_write();
+            self.frozen.write = self.module_copy(db, entry).map(|it| (it, thread_balance()));
+        }
+    }
+
+    /// Must be called at the end of each command.
+    #[inline]
+    pub fn end_write(&mut self) {
+        if let Some((number, before)) = self.frozen.write {
+            self.frozen.write = None;
+            self.charge(number, thread_balance().wrapping_sub(before));
+        }
+    }
+
+    /// Records that only its frozen copy, if any, keeps the parts of a module value alive.
+    #[inline]
+    pub fn on_removed(&mut self, db: u16, entry: &Entry) {
+        if self.frozen.is_in_use()
+            && let Some(number) = self.module_copy(db, entry)
+        {
+            self.charge(number, isize::MAX);
+        }
+    }
+
+    /// Returns the number of the latest frozen copy of a module value.
+    #[cold]
+    fn module_copy(&self, db: u16, entry: &Entry) -> Option<u64> {
+        let ValueRef::Boxed(_) = entry.value() else {
+            return None;
+        };
+        let db = self.databases.lasting(db);
+        let items = self
+            .large
+            .iter()
+            .filter(|it| it.db == db && *it.key == *entry.key());
+        items
+            .filter_map(|it| Some(it.frozen.as_ref()?.number))
+            .max()
+    }
+
+    #[cold]
+    fn charge(&mut self, number: u64, bytes: isize) {
+        let mut copies = self.large.iter_mut().filter_map(|it| it.frozen.as_mut());
+        if let Some(copy) = copies.find(|it| it.number == number)
+            && let Some(reservation) = &mut copy.reservation
+        {
+            reservation.grow(bytes);
+        }
+    }
+
     /// Thaws some parts, and returns whether it has done any work. A part that this misses, as in a
     /// renamed key, is thawed by its next change or by defragmentation.
     pub fn thaw_step(&mut self, dbs: &mut [Db]) -> bool {
@@ -213,13 +272,19 @@ impl Snapshots {
         memory.total.bytes += size.bytes;
         memory.total.medium_bytes += size.medium_bytes;
         let is_boxed = matches!(entry.value(), ValueRef::Boxed(_));
-        let frozen = Frozen {
+        memory.latest += 1;
+        let before = thread_balance();
+        let mut frozen = Frozen {
+            number: memory.latest,
             value: frozen_copy(entry.value_mut(), &memory.meter),
             expiry: entry.expiry(),
             access: entry.access(),
             size,
             reservation: is_boxed.then(|| memory.meter.reserve(size.bytes)),
         };
+        if let Some(reservation) = &mut frozen.reservation {
+            reservation.grow(thread_balance().wrapping_sub(before));
+        }
         let (key, queue) = (entry.key(), &mut self.large);
         let at = match queue.front() {
             Some(first) if first.is_of(db, slot, key) => 0,

@@ -33,6 +33,16 @@ struct Counts {
 pub(crate) struct Reservation {
     meter: Meter,
     bytes: usize,
+    bytes_max: usize,
+}
+
+impl Reservation {
+    /// Changes the size, within its limit.
+    pub fn grow(&mut self, bytes: isize) {
+        let bytes = self.bytes.saturating_add_signed(bytes).min(self.bytes_max);
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        self.meter.0.reserved_bytes.fetch_add(change, Relaxed);
+    }
 }
 
 impl Drop for Reservation {
@@ -43,12 +53,15 @@ impl Drop for Reservation {
 }
 
 impl Meter {
-    /// Accounts in advance for parts that are copied without notice.
-    pub fn reserve(&self, bytes: usize) -> Reservation {
-        self.0.reserved_bytes.fetch_add(bytes, Relaxed);
+    /// Returns an empty reservation for parts that are copied without notice.
+    pub fn reserve(&self, bytes_max: usize) -> Reservation {
         self.0.frozen_handles.fetch_add(1, Relaxed);
         let meter = self.clone();
-        Reservation { meter, bytes }
+        Reservation {
+            meter,
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     /// Returns the size of the parts that only frozen copies keep alive.

@@ -15,10 +15,14 @@ fn migrate(mut source: Node, writes: &str) {
     let id = source.engine.snapshot_begin(SlotFilter::All, sink);
     execute_all(&mut source, "PEXPIREAT t 88888");
     assert!(source.engine.snapshot_give_piece(), "{writes}");
+    assert!(stream.long_bytes() > 0, "{writes}");
     execute_all(&mut source, writes);
     tap(&source.fx.take_bytes(), &[(&slots, &stream)]);
     assert!(stream.deferred_bytes() > 0, "{writes}");
-    assert!(source.engine.frozen_bytes() > 60_000, "{writes}");
+    assert!(
+        (1..60_000).contains(&source.engine.frozen_bytes()),
+        "{writes}"
+    );
     while source.engine.snapshot_step(id, 1000) == SnapshotProgress::More {}
     source.engine.snapshot_finish(id);
     while source.engine.free_step(100) {}
@@ -80,4 +84,17 @@ fn a_document_changes_while_it_is_sent() {
     let items = String::from_iter((0..2000).map(|n| format!(r#" ["{n:x<700}"]"#)));
     let source = node_after(&format!("JSON.SET t $ [],JSON.ARRAPPEND t ${items}"));
     migrate(source, "JSON.ARRAPPEND t $[1999] 8");
+}
+
+#[test]
+fn a_frozen_value_counts_as_data_until_it_is_deleted() {
+    let mut source = node_after("CF.RESERVE t 2000000,CF.ADD t a");
+    let sink = KeySink::new(Stream::default(), KeyForm::Chunks, Arc::default());
+    let _ = source
+        .engine
+        .snapshot_begin(SlotFilter::All, Box::new(sink));
+    execute_all(&mut source, "PEXPIREAT t 88888");
+    assert!(source.engine.frozen_bytes() < 60_000);
+    execute_all(&mut source, "DEL t");
+    assert!((60_000..8 << 20).contains(&source.engine.frozen_bytes()));
 }
