@@ -63,6 +63,8 @@ pub(crate) struct BlockedClients {
     ready: VecDeque<Key>,
     /// The key whose clients are being served, and the range of queue positions left to serve.
     serving: Option<(Key, u64, u64)>,
+    /// Ready keys whose clients stay blocked while held replies exceed the budget.
+    delayed: BTreeSet<Key>,
     /// Set if too many blocked clients became ready to serve them all at once. Other commands must
     /// then wait. The flag stays set until `Executor::serve_more` resumes those commands, even if
     /// the last ready client is served elsewhere.
@@ -228,6 +230,17 @@ impl BlockedClients {
     /// when there are too many to serve at once.
     pub fn hold_others(&mut self) {
         self.holds_others = true;
+    }
+
+    /// Stops serving the current key until [`Self::resume_delayed`].
+    fn delay_served(&mut self) {
+        self.delayed.extend(self.serving.take().map(|it| it.0));
+    }
+
+    /// Makes the delayed keys ready again. Their clients are served before any other command.
+    pub fn resume_delayed(&mut self) {
+        self.holds_others |= !self.delayed.is_empty();
+        self.ready.extend(std::mem::take(&mut self.delayed));
     }
 
     /// If all ready clients have been served, lets other commands resume and returns `true`.
@@ -398,6 +411,7 @@ impl BlockedClients {
                 queue.remove(&blocked.place);
                 if queue.is_empty() {
                     self.keys.remove(&key);
+                    self.delayed.remove(&key);
                 }
             }
         }
@@ -589,7 +603,7 @@ impl BlockedClients {
         let until_ms = core.now.mono_ms() + core.settings.durability_timeout_ms;
         // A `READONLY` reader normally stays blocked here. But if blocked clients are being served
         // right now, move it too, because it could be given data that never commits.
-        let is_serving = self.is_serving();
+        let is_serving = self.is_serving() || !self.delayed.is_empty();
         let blocked = core.conns.iter().filter_map(|c| match &c.state {
             State::Blocked(blocked) => {
                 let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();

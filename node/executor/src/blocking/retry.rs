@@ -68,7 +68,9 @@ pub(crate) fn serve_ready(ex: &mut Executor) {
         let Some(id) = ex.blocked.next_served(&mut ex.core) else {
             return;
         };
-        if let Some(found) = ex.blocked.served_type(&ex.core) {
+        if ex.core.budget.holds_too_much {
+            ex.blocked.delay_served();
+        } else if let Some(found) = ex.blocked.served_type(&ex.core) {
             let output = |ex: &Executor| ex.core.conns.get(id).map_or(0, |c| c.out.buf.len());
             let before = output(ex);
             try_serve(ex, id, found);
@@ -123,9 +125,6 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
         Some(Wait::Pause)
     } else if writes && ex.aof.awaits_base(&ex.core) {
         Some(Wait::AppendOnlyFile)
-    } else if ex.core.budget.holds_too_much && (!writes || wanted == Some(Type::Stream)) {
-        // Each reader gets a copy. A pop only moves its element, and keeps its place and timeout.
-        Some(Wait::HeldReplies)
     } else {
         (writes && ex.core.are_leaving(&blocked.keys)).then_some(Wait::Route)
     };

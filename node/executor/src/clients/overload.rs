@@ -212,7 +212,9 @@ pub(crate) fn relieve_overload(ex: &mut Executor) {
     if std::mem::replace(&mut ex.core.budget.is_file_behind, is_file_behind) && !is_file_behind {
         ex.core.wake(Wait::AppendOnlyFile);
     }
-    ex.core.review_held_replies();
+    if ex.core.review_held_replies() {
+        ex.blocked.resume_delayed();
+    }
     if now_ms >= ex.overload.next_review_ms {
         ex.overload.next_review_ms = now_ms + REVIEW_MS;
         ex.core.settle_accounts();

@@ -285,15 +285,17 @@ impl Core {
     }
 
     /// Wakes the commands that wait for held replies, if enough of those have been released.
-    pub(crate) fn review_held_replies(&mut self) {
+    /// Returns whether it did.
+    pub(crate) fn review_held_replies(&mut self) -> bool {
         if !self.budget.holds_too_much {
-            return;
+            return false;
         }
         self.settle_accounts();
         if self.budget.held.get() <= self.budget.waiting_bytes_max() {
             self.budget.holds_too_much = false;
             self.wake(Wait::HeldReplies);
         }
+        !self.budget.holds_too_much
     }
 
     /// Settles the accounts if the input that a connection has just received may matter to them.

@@ -189,26 +189,29 @@ fn replies_to_blocked_clients_are_within_the_budget() {
     (0..30).for_each(|_| turn(&mut t, 0));
     assert!((30 << 20..36 << 20).contains(&t.ex.core.budget.waiting_bytes()));
     t.commit_all();
-    (0..3).for_each(|_| turn(&mut t, 0));
+    (0..30).for_each(|_| turn(&mut t, 0));
     assert!(t.read(clients[99].0).len() > 500_000);
 }
 
 #[test]
-fn a_full_budget_delays_no_pop_and_serves_no_reader_that_has_left() {
+fn clients_stay_blocked_while_the_budget_is_full() {
     let mut t = small_node();
-    let [writer, worker, member] = [(); 3].map(|()| t.connect());
-    t.send(writer, "XGROUP CREATE s g $ MKSTREAM\n");
-    t.commit_all();
-    crowd(&mut t, 100, b"XREAD BLOCK 0 STREAMS s $\r\n");
-    t.send(member, "XREADGROUP GROUP g a BLOCK 0 NOACK STREAMS s >\n");
-    t.send(worker, "BLPOP jobs 0\n");
-    let adds = format!("XADD s * f {:050000}\n", 0).repeat(10);
-    t.send(writer, &format!("MULTI\n{adds}RPUSH jobs j\nEXEC\n"));
+    let [writer, timed, late] = [(); 3].map(|()| t.connect());
+    let workers = crowd(&mut t, 800, b"BRPOPLPUSH q q 0\r\n");
+    t.send(timed, "BLPOP q 0.01\n");
+    t.send(writer, &format!("RPUSH q {:050000}\n", 0));
     (0..30).for_each(|_| turn(&mut t, 0));
-    let is_parked = |id: ConnId| matches!(t.ex.core.conns[id].state, State::Parked(_));
-    assert!(is_parked(member) && !is_parked(worker));
-    t.ex.on_input_over(member);
-    assert!(t.ex.core.conns[member].close == Close::AfterReplies);
+    let is_blocked = |t: &Test, id: ConnId| matches!(t.ex.core.conns[id].state, State::Blocked(_));
+    assert!(is_blocked(&t, workers[799].0) && is_blocked(&t, timed));
+    turn(&mut t, 20);
+    assert!(!is_blocked(&t, timed));
+    t.send(late, "DEL q\n");
+    for _ in 0..30 {
+        t.commit_all();
+        turn(&mut t, 0);
+    }
+    assert!(t.read(workers[799].0).len() > 50_000);
+    assert_eq!(t.read(late), ":1\n");
 }
 
 #[test]
