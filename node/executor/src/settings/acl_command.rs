@@ -140,20 +140,17 @@ fn load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     change_settings(ex, id, Verb::LoadUsers, argv);
 }
 
-pub(super) fn compose_acl_file(ex: &Executor) -> Write {
-    Write {
-        text: ex.access.users.to_file(),
-        config: ex.core.config.clone(),
-        values: values_of(&ex.core.config, &ex.access.users),
-    }
-}
-
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if let Err(reason) = acl_file(&ex.core.config) {
         return ex.core.reply_error(id, &format!("ERR {reason}"));
     }
-    let write = compose_acl_file(ex);
-    if ex.core.is_executing_transaction() {
+    let write = ex.with_drafts(|ex| Write {
+        text: ex.access.users.to_file(),
+        config: ex.core.config.clone(),
+        values: values_of(&ex.core.config, &ex.access.users),
+        base: None,
+    });
+    if ex.core.is_executing_transaction() && ex.shared_settings.drafts.is_empty() {
         // The transaction may load the file next.
         ex.shared_settings.io.contents.acl = Some(Ok(write.text.clone()));
     }

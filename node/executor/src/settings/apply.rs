@@ -91,6 +91,7 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
     changed.retain(|key, _| !is_applied && (new.get(key).is_some() || was_user(key)));
     apply_settings(ex, changed);
     publish_settings(ex);
+    super::file_waits::write_postponed(ex);
 }
 
 pub(crate) fn set_settings_standing(ex: &mut Executor, standing: Standing) {

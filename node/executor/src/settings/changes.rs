@@ -2,7 +2,7 @@
 //! [replicated map](crate::settings).
 
 use super::apply::{apply_all_settings, publish_settings};
-use super::file_waits::{release_replies, write_postponed};
+use super::file_waits::release_replies;
 use super::files::load_acl_file;
 use super::late_logins::note_author;
 use super::passwords::note_password;
@@ -52,6 +52,10 @@ fn command_digest(argv: &[&[u8]]) -> u32 {
 /// Like [`UNCERTAIN`], for a transaction that is not safe to repeat.
 const UNCERTAIN_WITH_WRITES: &[u8] = b"-UNCERTAIN The transaction was executed, but its change of \
     users or settings is not saved. Repeat only that change; its writes may have taken effect\r\n";
+/// Like [`UNRECORDED`], for a transaction that is not safe to repeat.
+const UNRECORDED_WITH_WRITES: &[u8] = b"-UNCERTAIN The transaction was executed, but this node \
+    could not record the written file in its data directory. Repeat only ACL SAVE or \
+    CONFIG REWRITE; the other commands may have taken effect\r\n";
 
 fn is_shared(ex: &Executor, verb: Verb, argv: &[&[u8]]) -> bool {
     let is_replicating = crate::acl::replicates_settings(ex);
@@ -116,8 +120,6 @@ pub(crate) fn execute_change(ex: &mut Executor, change: &Change) -> Outcome {
 
 /// Replies to a command that went through the control thread.
 pub(crate) fn finish_change(ex: &mut Executor, token: DeferredToken, outcome: &Outcome) {
-    // The next turn may start another draft.
-    write_postponed(ex);
     if finish_fetch(&mut ex.core, token, &outcome.reply) {
         return;
     }
@@ -145,7 +147,8 @@ pub(crate) fn finish_change(ex: &mut Executor, token: DeferredToken, outcome: &O
             && let Some(whole) = &mut ex.core.conns[token.conn].in_turn
         {
             whole.lost = Some(match on {
-                _ if whole.depends.wrote => UNCERTAIN_WITH_WRITES,
+                SavedOn::ThisNode if whole.depends.wrote => UNRECORDED_WITH_WRITES,
+                SavedOn::Quorum if whole.depends.wrote => UNCERTAIN_WITH_WRITES,
                 SavedOn::ThisNode => UNRECORDED,
                 SavedOn::Quorum => UNCERTAIN,
             });

@@ -255,7 +255,7 @@ fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 /// Returns the new text of the config file. If `all` is set, directives at their default value are
 /// written too.
-pub(super) fn compose_file(ex: &mut Executor, all: bool) -> Result<Write, String> {
+fn compose_file(ex: &mut Executor, all: bool) -> Result<Write, String> {
     let old = ex.shared_settings.io.contents.main(&ex.core)?;
     let before = ex.shared_settings.read_files(&ex.core);
     let (config, users) = credentials_to_write(ex, &old, before.as_ref());
@@ -263,14 +263,20 @@ pub(super) fn compose_file(ex: &mut Executor, all: bool) -> Result<Write, String
         text: config.rewritten(&old, all, &users).into_bytes(),
         config: ex.core.config.clone(),
         values: values_of(&ex.core.config, &ex.access.users),
+        base: None,
     })
 }
 
 /// Rewrites the config file for `DEBUG`, which blocks the executor.
 ///
 /// # Errors
-/// Fails if there is no config file, or if it cannot be read or written.
+/// Fails if there is no config file, if it cannot be read or written, or if it would get a draft.
 pub(crate) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
+    if !ex.shared_settings.drafts.is_empty() {
+        return Err(io::Error::other(
+            "A change of users or settings is not committed yet",
+        ));
+    }
     let reads = Reads::for_rewrite(ex);
     let [read, mut write] = [(); 2].map(|()| Batch {
         reads,
@@ -310,7 +316,7 @@ fn config_rewrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .core
             .reply_error(id, "ERR The server is running without a config file");
     }
-    match compose_file(ex, false) {
+    match ex.with_drafts(|ex| compose_file(ex, false)) {
         Ok(write) => write_and_reply(ex, id, Target::Main, write),
         Err(reason) => ex.core.reply_error(id, &rewrite_error(&reason)),
     }

@@ -126,6 +126,17 @@ impl Executor {
         }
     }
 
+    /// Composes a file with the drafts' users, because it is written after their commit.
+    pub(super) fn with_drafts<T>(&mut self, compose: impl FnOnce(&mut Executor) -> T) -> T {
+        if self.shared_settings.drafts.is_empty() || self.access.users.has_overlay() {
+            return compose(self);
+        }
+        self.show_drafts();
+        let file = compose(self);
+        self.hide_drafts();
+        file
+    }
+
     /// Restores the committed users. This must happen before any other client is served.
     pub(crate) fn hide_drafts(&mut self) {
         let Some(users) = self.access.users.take_overlay() else {
@@ -238,6 +249,7 @@ pub(super) fn settle(ex: &mut Executor, next: &Map) -> bool {
 
 /// Discards all drafts, and restores the directives. A transaction may have logged in with its own.
 pub(super) fn undo(ex: &mut Executor) {
+    super::file_waits::cancel_postponed(&mut ex.shared_settings.io);
     let drafts = &mut ex.shared_settings.drafts;
     for draft in drafts.open.take().into_iter().chain(drafts.proposed.take()) {
         ex.shared_settings.drafts.undone.extend(draft.clients);

@@ -15,7 +15,7 @@ use crate::executor::Executor;
 use crate::mailbox::Request;
 use crate::settings::{Map, Parts, lock};
 use holdfast_config::Config;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
@@ -99,6 +99,8 @@ pub(super) struct Write {
     pub text: Vec<u8>,
     pub config: Config,
     pub values: Map,
+    /// The text on which a postponed rewrite builds. The write fails if the file has another.
+    pub base: Option<String>,
 }
 
 pub(super) type Written = BTreeMap<Target, io::Result<()>>;
@@ -116,6 +118,10 @@ pub(super) struct Batch {
 impl Batch {
     fn run(&self, host: &dyn Host, config: &Config) -> (Written, Contents) {
         let write = |(target, write): (&Target, &Write)| {
+            if write.base.is_some() && write.base != read_main_file(host, config).ok() {
+                let reason = "The file has changed meanwhile. Repeat the command";
+                return (*target, Err(io::Error::other(reason)));
+            }
             let path = match target {
                 Target::Acl => config.home_path(config.get("aclfile")),
                 Target::Main => config.file().map(Into::into).unwrap_or_default(),
@@ -156,6 +162,14 @@ impl Batch {
         if let Some(write) = io.next.as_ref().and_then(|it| it.writes.get(&Target::Acl)) {
             io.contents.acl = Some(Ok(write.text.clone()));
         }
+        // This node's own rewrite is not an edit.
+        if is_written(Target::Main) {
+            let next = io.next.iter_mut().flat_map(|it| it.writes.values_mut());
+            let waiting = next.chain(io.postponed.values_mut());
+            for base in waiting.filter_map(|it| it.base.as_mut()) {
+                *base = String::from_utf8_lossy(&self.writes[&Target::Main].text).into_owned();
+            }
+        }
         written
     }
 
@@ -177,7 +191,7 @@ pub(crate) struct FileIo {
     pub(super) started: u64,
     pub(super) next: Option<Batch>,
     /// The files to write once the node has no drafts.
-    pub(super) postponed: BTreeSet<Target>,
+    pub(super) postponed: BTreeMap<Target, Write>,
     results: Arc<Mutex<Vec<Request>>>,
 }
 
@@ -231,7 +245,6 @@ pub(crate) fn collect_file_results(ex: &mut Executor) {
     for result in results {
         result(ex);
     }
-    file_waits::write_postponed(ex);
     file_waits::release_replies(ex);
 }
 

@@ -6,12 +6,11 @@
 //! - A command that writes a file replies with a placeholder. The whole reply is then
 //!   [set aside](super::transactions) until the result of the write can replace it.
 //! - No file gets a [draft](super::drafts), which a restart would take for an edit. The write waits
-//!   until the draft is committed or undone.
+//!   until the draft is committed, and fails if it is undone.
 
-use super::acl_command::compose_acl_file;
 use super::certificates::{self, Certificates};
 use super::changes::finish_change;
-use super::config_command::{compose_file, rewrite_error};
+use super::config_command::rewrite_error;
 use super::file_io::{self, Reads, Target, Write, Written};
 use crate::connection::deferred_transaction::SavedOn;
 use crate::connection::{ConnId, Wait};
@@ -24,6 +23,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 
 const NOT_SAVED: &str = "ERR There was an error trying to save the ACLs. Please check the server logs for more information";
+const CANCELED: &str = "TRYAGAIN The file was not written, because a concurrent change of users or settings was not confirmed";
 
 /// The state of a client whose commands use files.
 #[derive(Default)]
@@ -42,6 +42,12 @@ struct PendingReply {
     /// Random, so that no other part of a transaction's reply contains it.
     placeholder: String,
     result: Option<Result<(), String>>,
+}
+
+impl PendingReply {
+    fn is_postponed(&self) -> bool {
+        self.batch.is_none() && self.result.is_none()
+    }
 }
 
 /// Calls `visit` for a command, or for the commands of an `EXEC` that may use files.
@@ -128,21 +134,15 @@ pub(super) fn write_postponed(ex: &mut Executor) {
     if !ex.shared_settings.drafts.is_empty() {
         return;
     }
-    for target in std::mem::take(&mut ex.shared_settings.io.postponed) {
-        let write = match target {
-            Target::Acl => Ok(compose_acl_file(ex)),
-            Target::Main => compose_file(ex, false).map_err(|it| rewrite_error(&it)),
-        };
+    for (target, write) in std::mem::take(&mut ex.shared_settings.io.postponed) {
         let io = &mut ex.shared_settings.io;
         let replies = io
             .waiters
             .values_mut()
             .filter_map(|it| it.writes.get_mut(&target));
-        for reply in replies.filter(|it| it.batch.is_none()) {
+        for reply in replies.filter(|it| it.is_postponed()) {
             reply.batch = Some(io.started + 1);
-            reply.result = write.as_ref().err().cloned().map(Err);
         }
-        let Ok(write) = write else { continue };
         if target == Target::Acl {
             // An `ACL LOAD` that waits for its turn must not find the former text.
             io.contents.acl = Some(Ok(write.text.clone()));
@@ -152,13 +152,24 @@ pub(super) fn write_postponed(ex: &mut Executor) {
     }
 }
 
+/// Fails the writes that have waited for drafts, because they contain the undone changes.
+pub(super) fn cancel_postponed(io: &mut file_io::FileIo) {
+    io.postponed.clear();
+    let replies = io
+        .waiters
+        .values_mut()
+        .flat_map(|it| it.writes.values_mut());
+    for reply in replies.filter(|it| it.is_postponed()) {
+        reply.result = Some(Err(CANCELED.into()));
+    }
+}
+
 /// Writes a file for the current command, and replies with the result.
-pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, write: Write) {
+pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, mut write: Write) {
     let is_postponed = !ex.shared_settings.drafts.is_empty();
-    let add = writing(ex, target, write);
     if !is_postponed && !ex.core.host.has_file_threads() {
         let mut batch = file_io::Batch::default();
-        add(&mut batch);
+        writing(ex, target, write)(&mut batch);
         let written = batch.run_here(ex);
         match report(&ex.core, target, &written[&target]) {
             Ok(()) => write::ok(ex.core.out(id)),
@@ -166,9 +177,14 @@ pub(super) fn write_and_reply(ex: &mut Executor, id: ConnId, target: Target, wri
         }
     } else {
         let batch = if is_postponed {
-            ex.shared_settings.io.postponed.insert(target);
+            let io = &mut ex.shared_settings.io;
+            if target == Target::Main {
+                write.base = io.contents.main(&ex.core).ok();
+            }
+            io.postponed.insert(target, write);
             None
         } else {
+            let add = writing(ex, target, write);
             Some(file_io::request(ex, add))
         };
         let writes = &mut ex.shared_settings.io.waiters.entry(id).or_default().writes;

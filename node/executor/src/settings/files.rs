@@ -222,7 +222,10 @@ pub(super) fn take_edit(ex: &mut Executor, key: Vec<u8>, reading: &Reading) {
 /// Executes `ACL LOAD`.
 pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String> {
     let mut users = ex.access.users.clone();
-    let text = ex.shared_settings.io.contents.acl(&ex.core)?;
+    let (text, is_on_disk) = match ex.shared_settings.io.postponed.get(&Target::Acl) {
+        Some(write) => (write.text.clone(), false),
+        None => (ex.shared_settings.io.contents.acl(&ex.core)?, true),
+    };
     let loaded = read_users(&ex.core, &ex.core.config, &text, &mut users)?;
     let old = values_of(&ex.core.config, &ex.access.users);
     let new = values_of(&ex.core.config, &users);
@@ -235,8 +238,6 @@ pub(super) fn load_acl_file(ex: &mut Executor, id: ConnId) -> Result<(), String>
     }
     let noted = ex.shared_settings.state.files.keys();
     let keys = old.keys().chain(new.keys()).chain(noted);
-    // After a postponed `ACL SAVE`, the text is not in the file yet.
-    let is_on_disk = !ex.shared_settings.io.postponed.contains(&Target::Acl);
     let is_durable = ex.shared_settings.feed.is_some();
     for key in &keys
         .filter(|_| is_durable)

@@ -30,17 +30,18 @@ pub(crate) fn fetch_settings(
     let (Some(feed), Some(multi)) = (feed, transaction.multi()) else {
         return Continue(());
     };
-    let starts_replicating = || {
-        ex.shared_settings.state.map.is_ordered()
-            && multi
-                .queue
-                .iter()
-                .any(|it| replication_switch(&it[..]) == Some(true))
+    let needs_turn = || {
+        let mut may_replicate = acl::replicates_settings(ex);
+        multi.queue.iter().any(|it| {
+            // A command that switches replication off may fail, so it does not count.
+            may_replicate = may_replicate
+                || replication_switch(&it[..]) == Some(true)
+                    && ex.shared_settings.state.map.is_ordered();
+            may_replicate && is_shared_change(&ex.core, it)
+        })
     };
     let seq = match &multi.fetch {
-        None if multi.queue.iter().any(|it| is_shared_change(&ex.core, it))
-            && (acl::replicates_settings(ex) || starts_replicating()) =>
-        {
+        None if needs_turn() => {
             let token = ex.core.await_answer(id);
             let (verb, argv) = (Verb::Fetch, Vec::new());
             feed.request(Change { token, verb, argv });

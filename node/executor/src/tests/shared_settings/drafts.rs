@@ -5,6 +5,8 @@ use crate::connection::Close;
 use crate::mailbox::Ask;
 use crate::requests::{ConcludeDraft, DraftUpkeep, ProposeDraft};
 use crate::settings::{self, Feed, Received};
+use crate::tests::access::OneFile;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Delivers the map with this revision and these entries.
@@ -257,7 +259,7 @@ fn a_transaction_that_switches_replication_on_waits_for_its_turn() {
 #[test]
 fn a_file_gets_only_committed_changes() {
     for is_committed in [false, true] {
-        let (mut server, file) = (Server::new(), crate::tests::access::OneFile::default());
+        let (mut server, file) = (Server::new(), OneFile::default());
         let t = &mut server.nodes[0].t;
         let (feed, client) = (attach(t), t.connect());
         receive(t, 2, "");
@@ -276,8 +278,8 @@ fn a_file_gets_only_committed_changes() {
         assert!(file.lock().is_none());
         ConcludeDraft(is_committed).execute(&mut t.ex);
         finish(t, &feed, true);
-        let text = file.lock().clone().expect("a file");
-        assert_eq!(String::from_utf8_lossy(&text).contains("bob"), is_committed);
+        assert_eq!(has(&file, "bob"), is_committed);
+        assert_eq!(file.lock().is_some(), is_committed);
         assert_eq!(t.ex.core.config.get("requirepass") == "new", is_committed);
         assert_eq!(t.read(client).contains("-UNCERTAIN"), !is_committed);
         if is_committed {
@@ -286,5 +288,115 @@ fn a_file_gets_only_committed_changes() {
             t.pass(0);
             assert_eq!(t.read(client), "*3\n+OK\n+OK\n+OK\n");
         }
+    }
+}
+
+fn has(file: &OneFile, word: &str) -> bool {
+    String::from_utf8_lossy(file.lock().as_deref().unwrap_or_default()).contains(word)
+}
+
+/// Gives a node the user `ann`, and an ACL file that declares only `eve`.
+fn attach_with_file(t: &mut Test) -> (Arc<Feed>, OneFile) {
+    let (feed, file) = (attach(t), OneFile::default());
+    receive(t, 2, "'user ann' 1 0 '' on");
+    t.ex.core.config.force("aclfile", "users.acl").unwrap();
+    *file.lock() = Some(b"user eve on\n".to_vec());
+    t.ex.core.host = Box::new(file.clone());
+    (feed, file)
+}
+
+fn conclude(t: &mut Test, feed: &Feed, is_committed: bool) {
+    ProposeDraft().execute(&mut t.ex).expect("a draft");
+    ConcludeDraft(is_committed).execute(&mut t.ex);
+    finish(t, feed, true);
+}
+
+#[test]
+fn the_saves_of_all_clients_share_the_result_of_a_draft() {
+    for is_committed in [false, true] {
+        let mut server = Server::new();
+        let t = &mut server.nodes[0].t;
+        let ((feed, file), author, other) = (attach_with_file(t), t.connect(), t.connect());
+        t.send(author, "MULTI\nACL LOAD\nACL SAVE\nEXEC\n");
+        fetch(t, &feed);
+        t.send(other, "ACL SAVE\n");
+        let refusal = settings::config_command::rewrite_file(&mut t.ex, false).unwrap_err();
+        assert!(refusal.to_string().contains("not committed"));
+        conclude(t, &feed, is_committed);
+        settings::collect_file_results(&mut t.ex);
+        t.pass(0);
+        assert!(has(&file, "user eve"));
+        assert_eq!(has(&file, "user default"), is_committed);
+        assert_eq!(t.read(other).starts_with("-TRYAGAIN"), !is_committed);
+    }
+}
+
+#[test]
+fn a_postponed_save_omits_later_changes() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let ((feed, file), client) = (attach_with_file(t), t.connect());
+    t.send(
+        client,
+        "MULTI\nACL SETUSER bob\nACL SAVE\nACL SETUSER joe\nEXEC\n",
+    );
+    fetch(t, &feed);
+    conclude(t, &feed, true);
+    assert!(has(&file, "user bob") && !has(&file, "user joe"));
+}
+
+#[test]
+fn an_unrecorded_file_is_not_reported_as_an_unsaved_change() {
+    let mut server = Server::new();
+    let client = server.connect(0);
+    let (feed, _file) = attach_with_file(&mut server.nodes[0].t);
+    server.ask(client, "MULTI\nINCR k\nACL SAVE\nEXEC\n");
+    let (reply, t) = (settings::UNRECORDED.to_vec(), &mut server.nodes[0].t);
+    let outcome = settings::Outcome {
+        reply,
+        ..Default::default()
+    };
+    settings::finish_change(&mut t.ex, feed.take_changes()[0].token, &outcome);
+    t.pass(0);
+    assert!(server.ask(client, "").contains("Repeat only ACL SAVE"));
+}
+
+#[test]
+fn a_change_before_replication_is_switched_on_takes_no_turn() {
+    let mut server = Server::new();
+    let t = &mut server.nodes[0].t;
+    let (feed, client) = (attach(t), t.connect());
+    receive(t, 1, "");
+    t.send(client, "CONFIG SET replicate-settings no\nMULTI\n");
+    t.send(
+        client,
+        "ACL SETUSER bob\nCONFIG SET replicate-settings yes\nEXEC\n",
+    );
+    assert!(feed.take_changes().is_empty());
+    assert!(t.ex.core.config.yes("replicate-settings"));
+}
+
+#[test]
+fn a_postponed_rewrite_keeps_an_edit() {
+    let dir = std::env::temp_dir().join(format!("holdfast-postponed-{}", std::process::id()));
+    // `OneFile` accepts only this name.
+    let path = dir.join("users.acl");
+    std::fs::create_dir_all(&dir).unwrap();
+    std::fs::write(&path, "durability quorum\ncluster-enabled yes\n").unwrap();
+    let config = crate::config::from_args(&[path.to_str().unwrap()]).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+    for is_edited in [false, true] {
+        let mut server = Server::new();
+        let t = &mut server.nodes[0].t;
+        let ((feed, file), client) = (attach_with_file(t), t.connect());
+        t.ex.core.config = config.clone();
+        t.send(client, "MULTI\nACL SETUSER bob\nCONFIG REWRITE\nEXEC\n");
+        fetch(t, &feed);
+        if is_edited {
+            *file.lock() = Some(b"# edited\n".to_vec());
+        }
+        conclude(t, &feed, true);
+        assert_eq!(has(&file, "user bob"), !is_edited);
+        assert_eq!(t.read(client).contains("changed meanwhile"), is_edited);
     }
 }
