@@ -487,6 +487,7 @@ impl Bus {
         // were reassigned, so ping again.
         let is_vague = |link: &Link| link.holdfast && !link.names_shard;
         let asks_again = counts && self.leads() && self.links.get(&link).is_some_and(is_vague);
+        self.note_responder(ix);
         let node = self.table.node_mut(ix);
         node.liveness.pong_received = Some(now.mono_ms);
         node.asked |= counts && !asks_again;

@@ -14,6 +14,9 @@ use tracing::trace;
 
 /// Minimum number of gossip entries in a ping, if that many nodes are known.
 const GOSSIP_MIN: usize = 3;
+/// In a large durable cluster, gossip also has this many of the latest pongs. Each saves the
+/// receiver a ping, whereas it often knows a later pong of a random node.
+const RESPONDERS_MAX: usize = 8;
 
 impl Bus {
     /// Builds the header for an outgoing message. A replica advertises its primary's slots and
@@ -175,6 +178,11 @@ impl Bus {
         self.ticks.withholds_gossip = withholds;
     }
 
+    pub(super) fn note_responder(&mut self, ix: Ix) {
+        self.ticks.responders.truncate(RESPONDERS_MAX - 1);
+        self.ticks.responders.push_front(self.table.node(ix).id);
+    }
+
     /// Selects the nodes to gossip about: a tenth of all nodes by default, but at least three,
     /// starting at a random index. All suspected nodes are added, so that failure reports spread
     /// quickly.
@@ -187,18 +195,21 @@ impl Bus {
             .max(GOSSIP_MIN)
             .min(count.saturating_sub(2));
         let mut told = Vec::with_capacity(wanted + self.ticks.suspects);
-        if wanted > 0 {
-            let start = self.rng.below(count);
-            for ix in (start..start + count).map(|at| self.table.nth(at)) {
-                let node = self.table.node(ix);
-                let dull = node.has(flags::PFAIL | flags::HANDSHAKE | flags::NOADDR)
-                    || (node.conn.link.is_none() && node.slot_count == 0);
-                if ix != self.me && Some(ix) != to && !dull {
-                    told.push(ix);
-                    if told.len() == wanted {
-                        break;
-                    }
-                }
+        let start = (wanted > 0).then(|| self.rng.below(count));
+        let is_eligible = |ix: &Ix| {
+            let node = self.table.node(*ix);
+            let dull = node.has(flags::PFAIL | flags::HANDSHAKE | flags::NOADDR)
+                || (node.conn.link.is_none() && node.slot_count == 0);
+            *ix != self.me && Some(*ix) != to && !dull
+        };
+        if let Some(start) = start {
+            let nodes = (start..start + count).map(|at| self.table.nth(at));
+            told.extend(nodes.filter(is_eligible).take(wanted));
+        }
+        if self.pace_ticks() > 0 {
+            for id in &self.ticks.responders {
+                let ix = self.table.lookup(id).filter(is_eligible);
+                told.extend(ix.filter(|ix| !told.contains(ix)));
             }
         }
         if self.ticks.suspects > 0 {

@@ -4,6 +4,8 @@ use super::{Bus, Ix, Link, flags};
 use crate::api::{Action, Now};
 use crate::node::Node;
 use crate::wire::MessageType;
+use holdfast_ids::NodeId;
+use std::collections::VecDeque;
 use tracing::{info, warn};
 
 /// Ticks between pings to a random node (about one second).
@@ -43,6 +45,8 @@ pub(super) struct Ticks {
     pub(super) suspects: usize,
     /// See [`Bus::withhold_gossip`].
     pub(super) withholds_gossip: bool,
+    /// The nodes whose pongs arrived last, the newest first.
+    pub(super) responders: VecDeque<NodeId>,
 }
 
 impl Bus {

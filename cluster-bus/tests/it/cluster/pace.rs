@@ -2,8 +2,8 @@
 
 use super::{owning, quorum};
 use crate::world::{World, name};
-use holdfast_cluster_bus::CommittedShard;
 use holdfast_cluster_bus::wire::MessageType;
+use holdfast_cluster_bus::{BusConfig, CommittedShard};
 use holdfast_ids::{SETTLED, ShardRole};
 use std::collections::BTreeSet;
 
@@ -84,4 +84,23 @@ fn only_a_node_that_cannot_reach_a_successor_is_told_by_all() {
     world.agreed(2048, SHARDS + 1);
     let updates = world.buses[2].stats().received[MessageType::Update as usize];
     assert!(updates < SHARDS as u64 / 2, "{updates}");
+}
+
+#[test]
+fn gossip_about_recent_pongs_replaces_most_pings() {
+    const NODES: usize = 24;
+    let mut world = World::new(NODES, |n| BusConfig {
+        node_timeout_ms: BusConfig::default().node_timeout_ms,
+        ..quorum(n)
+    });
+    world.meet_all();
+    world.run(20_000);
+    world.buses.iter_mut().for_each(|it| it.reset_stats());
+    world.run(20_000);
+    let pings = world
+        .buses
+        .iter()
+        .map(|it| it.stats().received[MessageType::Ping as usize]);
+    let pings_per_node = pings.sum::<u64>() / NODES as u64;
+    assert!(pings_per_node < 35, "{pings_per_node}");
 }
