@@ -51,6 +51,8 @@ pub struct Acks {
     news: Notify,
     /// Notified when a heartbeat response arrives.
     followed: Notify,
+    /// See [`Acks::changed`].
+    changed: Notify,
 }
 
 impl Acks {
@@ -131,6 +133,7 @@ impl Acks {
     pub fn want(&self, moment: Moment) {
         self.wanted.fetch_max(moment.nanos(), Ordering::SeqCst);
         self.asked.notify_one();
+        self.changed.notify_waiters();
     }
 
     /// Returns the time registered with [`Self::want`], or `None` if no task is waiting. The
@@ -169,6 +172,13 @@ impl Acks {
     /// responses carry the same information, but may be too frequent to wake the task for each.
     pub fn notify_followed(&self) {
         self.followed.notify_one();
+        self.changed.notify_waiters();
+    }
+
+    /// Completes on the first heartbeat response or [`Acks::want`] after this call. Any number of
+    /// tasks may wait.
+    pub fn changed(&self) -> impl Future<Output = ()> {
+        self.changed.notified()
     }
 
     /// Waits until a member responds to a heartbeat.

@@ -1,6 +1,8 @@
 //! Sends heartbeats to one member. They use a dedicated framed connection, so that they are never
 //! queued behind log entries.
 
+mod idle;
+
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -22,6 +24,8 @@ use crate::health::{Condition, Report};
 use crate::links::ConnectionKind;
 use crate::net::{Answer, Callee, Context, append_reply, promise_of, unreachable};
 use crate::raft::LeaderId;
+use crate::types::Role;
+use idle::Accepted;
 
 /// Capacity of the queue of outgoing heartbeats and of the queue of their responses.
 pub const HEARTBEATS_MAX: usize = 16;
@@ -54,6 +58,8 @@ pub struct Heartbeats {
     context: Arc<Context>,
     callee: Callee,
     target: MemberId,
+    role: Role,
+    last: Option<Accepted>,
     /// Sender to the task that owns the connection.
     line: Option<mpsc::Sender<QueuedHeartbeat>>,
     lines: u64,
@@ -63,12 +69,14 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub fn new(context: Arc<Context>, target: MemberId, callee: Callee) -> Heartbeats {
+    pub fn new(context: Arc<Context>, target: MemberId, callee: Callee, role: Role) -> Heartbeats {
         let (answered, answers) = mpsc::channel(HEARTBEATS_MAX);
         Heartbeats {
             context,
             callee,
             target,
+            role,
+            last: None,
             line: None,
             lines: 0,
             answers,
@@ -77,20 +85,47 @@ impl Heartbeats {
     }
 
     /// Sends a heartbeat and returns the first relevant response, which may belong to an earlier
-    /// heartbeat.
+    /// heartbeat. The next one is due after `interval`.
     pub async fn beat(
         &mut self,
         leader_term: LeaderId,
         mut request: wire::AppendRequest,
+        interval: Duration,
     ) -> Answer {
-        let asks = request.prev.is_some();
         if self.context.acks.needs_padding(&self.target) {
             request.padding = Bytes::from_static(&PADDING);
         }
+        let link = (leader_term, self.target);
+        if let Some(last) = self.last.take()
+            && last
+                .makes_redundant(&request, &self.context, link, interval)
+                .await
+            && std::iter::from_fn(|| self.answers.try_recv().ok())
+                .all(|it| matches!(it.1, Ok(Ok(_))))
+        {
+            self.last = Some(last);
+            // openraft only concludes from this that a quorum follows, which is true.
+            return Ok(Ok(None));
+        }
+        let (asks, sent) = (request.prev.is_some(), self.context.clock.now());
+        let copy = (self.role == Role::Witness).then(|| request.clone());
         self.send(QueuedHeartbeat {
             leader_term,
             request,
         });
+        let answer = self.next_answer(asks).await;
+        if let (Some(request), Ok(Ok(_))) = (copy, &answer) {
+            let round_trip = self.context.clock.now().since(sent);
+            self.last = Some(Accepted {
+                request,
+                sent,
+                round_trip,
+            });
+        }
+        answer
+    }
+
+    async fn next_answer(&mut self, asks: bool) -> Answer {
         loop {
             match self.answers.recv().await {
                 // This heartbeat has no `prev`, so the conflict answers an earlier one. Report

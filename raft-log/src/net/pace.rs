@@ -230,7 +230,7 @@ impl Context {
 
     /// Returns whether the data nodes can commit without any witness. They can if the voting data
     /// nodes that have all committed entries on disk form a majority. Leader only.
-    fn commits_without_witnesses(&self) -> bool {
+    pub(crate) fn commits_without_witnesses(&self) -> bool {
         let Some(metrics) = self.metrics.get() else {
             return false;
         };

@@ -89,7 +89,8 @@ impl Factory {
             callee,
             line: Mutex::default(),
             under_way: InFlight::default(),
-            heartbeat: heartbeat.then(|| Heartbeats::new(self.0.clone(), target, callee)),
+            heartbeat: heartbeat
+                .then(|| Heartbeats::new(self.0.clone(), target, callee, member.role)),
         }
     }
 }
@@ -242,11 +243,11 @@ impl RaftNetworkV2<Types> for Peer {
                         let rpc = input.next().await?;
                         let leader_term = rpc.vote.leader_id;
                         let request = append_to_wire(context, route, rpc);
-                        let answer =
-                            match timeout(limit, heartbeats.beat(leader_term, request)).await {
-                                Ok(answer) => answer,
-                                Err(_) => Err(unreachable("no answer yet").into()),
-                            };
+                        let beat = heartbeats.beat(leader_term, request, limit);
+                        let answer = match timeout(limit, beat).await {
+                            Ok(answer) => answer,
+                            Err(_) => Err(unreachable("no answer yet").into()),
+                        };
                         Some((answer, (input, heartbeats)))
                     }
                 });

@@ -91,3 +91,30 @@ fn leader_without_a_quorum_sends_no_fresh_commit_count() {
         }
     });
 }
+
+#[test]
+fn an_idle_witness_gets_every_heartbeat_only_while_the_lease_needs_it() {
+    const INTERVAL: Duration = Duration::from_millis(256);
+    run(async {
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            config.heartbeat = INTERVAL;
+        });
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        let led = |node: &Node| node.group.status().led.unwrap();
+        until("c is left out twice", LONG, || {
+            led(&c) > led(&b) + INTERVAL * 3 / 2
+        })
+        .await;
+        b.stop().await;
+        let (leadership, mut renewals) = (a.leadership().unwrap(), Vec::new());
+        until("c renews the lease in consecutive rounds", LONG, || {
+            renewals.extend(a.group.followed_since(leadership));
+            renewals.dedup();
+            renewals
+                .windows(5)
+                .any(|it| it[4].since(it[0]) < INTERVAL * 5)
+        })
+        .await;
+    });
+}
