@@ -17,7 +17,7 @@ mod probe;
 pub(crate) mod round;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,7 @@ use tonic::Code;
 use crate::clock::Moment;
 use crate::drive::is_alone;
 use crate::group::Core;
+use crate::health::Condition;
 use crate::incarnations::{Mark, OLD_COPY, REJECTED_LATE, Rejection};
 use crate::injected_bugs::injected;
 use crate::raft::{
@@ -48,8 +49,10 @@ const ROUND: Duration = Duration::from_millis(50);
 const ROUND_MAX: Duration = Duration::from_secs(1);
 /// Interval at which this node reports its log position while the log grows.
 const POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between greetings while nothing changes.
+/// The usual interval between greetings.
 const GREET_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval while the log does not grow, all members are ready and their clocks agree.
+const IDLE_INTERVAL: Duration = Duration::from_secs(4);
 /// After this long without a leader, nodes that are not named in the log are queried. Also the
 /// interval between such queries.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -73,9 +76,15 @@ pub(crate) struct Introductions {
     /// The latest greeting from each member, with its time of arrival.
     greetings: Mutex<BTreeMap<MemberId, (Moment, Greeting)>>,
     addresses: probe::Addresses,
+    /// Whether nothing has happened since the last round that shortens the [`IDLE_INTERVAL`].
+    is_idle: AtomicBool,
 }
 
 impl Introductions {
+    pub fn end_idle(&self) {
+        self.is_idle.store(false, Ordering::Relaxed);
+    }
+
     pub fn greetings(&self) -> MutexGuard<'_, BTreeMap<MemberId, (Moment, Greeting)>> {
         let greetings = self.greetings.lock();
         greetings.unwrap_or_else(|poisoned| poisoned.into_inner())
@@ -134,7 +143,14 @@ pub async fn greet(core: Arc<Core>) {
         let condition = Some(core.condition(&metrics));
         let changed = std::mem::replace(&mut told_condition, condition) != condition;
         let is_waiting = leaderless || core.repair.floor().is_err();
-        let again = is_waiting || grown || changed || asked_at.elapsed() > GREET_INTERVAL;
+        let has_news = is_waiting || grown || changed;
+        let rest = (core.config.election_max / 2).min(POSITION_REPORT_INTERVAL);
+        let is_idle = &core.introductions.is_idle;
+        let interval = match is_idle.load(Ordering::Relaxed) && core.do_clocks_agree() {
+            true => IDLE_INTERVAL - rest,
+            false => GREET_INTERVAL,
+        };
+        let again = has_news || asked_at.elapsed() > interval;
         let met = core.met();
         let membership = metrics.membership_config.membership();
         let newer = core.newer_membership();
@@ -157,12 +173,13 @@ pub async fn greet(core: Arc<Core>) {
         }
         if due.is_empty() {
             pause = ROUND;
-            let rest = core.config.election_max / 2;
-            core.doze(rest.min(POSITION_REPORT_INTERVAL)).await;
+            core.doze(rest).await;
             continue;
         }
         if again {
             asked_at = Instant::now();
+            let is_ready = condition == Some(Condition::Ready);
+            is_idle.store(is_ready && !has_news, Ordering::Relaxed);
         }
         if grown {
             (told, told_at) = (told.max(held), Instant::now());
@@ -294,6 +311,7 @@ async fn call(core: &Core, id: MemberId, name: NodeId) -> (MemberId, Answer) {
     if matches!(answer, Answer::Silent) {
         core.context.kept.forget(&id);
         core.forget_clock(&id);
+        core.introductions.end_idle();
     }
     (id, answer)
 }

@@ -192,6 +192,11 @@ impl Clocks {
         }
     }
 
+    fn all_agree(&self, own: i64) -> bool {
+        let mut readings = self.readings.values();
+        readings.all(|it| it.clock.distance(Range::at(own)) <= AGREEMENT_MS)
+    }
+
     /// Returns the shard's time when this node's clock shows `own_ms`.
     fn time(&self, own_ms: u64, at: Moment) -> ShardTime {
         let own = offset(own_ms, at);
@@ -240,6 +245,12 @@ impl Core {
     pub fn clock_error_ms(&self) -> i64 {
         let own = self.wall_ms().map(|ms| offset(ms, self.clock.now()));
         own.map_or(0, |own| self.clocks().error_ms(own))
+    }
+
+    /// Returns whether this node's clock agrees with the latest reading of every other.
+    pub fn do_clocks_agree(&self) -> bool {
+        let own = self.wall_ms().map(|ms| offset(ms, self.clock.now()));
+        own.is_none_or(|own| self.clocks().all_agree(own))
     }
 
     /// Returns this node's clock and the shard's time for the reply to a greeting. 0 means unknown.

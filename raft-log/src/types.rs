@@ -277,7 +277,7 @@ impl GroupConfig {
 /// heartbeats to be sent.
 pub(crate) const SILENT: Duration = Duration::from_secs(2);
 /// A member counts as down after this long without a greeting, the periodic status message between
-/// members. Greetings are sent every two seconds, or every five while another member is
+/// members. Greetings are sent every two to four seconds, or every five while another member is
 /// unresponsive.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member that reported lagging by at most this many committed entries counts as caught up. It

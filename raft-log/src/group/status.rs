@@ -233,6 +233,10 @@ impl Core {
     pub fn note_condition(&self, from: MemberId, code: u32, held: Option<Mark>) {
         let membership = self.membership();
         let report = (Condition::from_wire(code), held.map_or(0, |held| held.term));
+        if report.0 != Condition::Ready {
+            // The member may have restarted, and then knows nothing about this node's health.
+            self.introductions.end_idle();
+        }
         let greetings = &mut self.context.health.lock().greetings;
         greetings.retain(|member, _| membership.get_node(member).is_some());
         greetings.insert(from, report);

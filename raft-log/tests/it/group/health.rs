@@ -30,12 +30,12 @@ fn every_member_learns_the_condition_that_an_application_reports() {
 #[test]
 fn idle_members_pause_between_greetings() {
     run(async {
-        let cluster = Cluster::new(steady);
+        let cluster = Cluster::new(|_| ());
         let a = cluster.one().await;
         let _b = cluster.join(1, Role::Data).await;
-        until("b's last greeting is a second old", LONG, || {
+        until("b's last greeting is three seconds old", LONG, || {
             let greeted = a.group.status().members[1].greeted;
-            greeted.is_some_and(|it| it.silent > Duration::from_secs(1))
+            greeted.is_some_and(|it| it.silent > Duration::from_secs(3))
         })
         .await;
     });
