@@ -17,10 +17,11 @@
 //! Both ends count the blocks processed with each key, and rotate it after the same record
 //! ([`KeyPolicy`]). The next key is `HMAC-SHA256(key, "next key")`, and its nonces start at zero.
 //!
-//! Writes are buffered until a flush or until the record is full, so a small message becomes one
-//! record regardless of the number of writes.
+//! Writes are buffered until a flush or until several records are full, so a small message becomes
+//! one record regardless of the number of writes. They are copied once, because encryption works in
+//! place. Large reads are decrypted in the caller's buffer.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -32,8 +33,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::links::{Duplex, Transport};
 
-/// Maximum size of a record, and of each of a connection's two buffers.
+/// Maximum size of a record, and of each buffer that a connection keeps.
 const RECORD_MAX: usize = 64 << 10;
+/// Maximum size of the records that are sent together. They should fit into the CPU's cache.
+const BATCH_MAX: usize = 4 * RECORD_MAX;
 const HEAD: usize = 4;
 const TAG: usize = MAX_TAG_LEN;
 const CONTENT_MAX: usize = RECORD_MAX - HEAD - TAG;
@@ -114,11 +117,11 @@ impl Key {
         tag.map_err(|_| io::Error::other("cannot encrypt a record"))
     }
 
-    /// Decrypts `sealed` (the content followed by its tag) in place. A failure does not advance the
-    /// nonce, so a rejected record stays rejected.
-    fn open(&mut self, head: &[u8], sealed: &mut [u8]) -> io::Result<()> {
+    /// Decrypts `bytes[from..]` (the content followed by its tag) to the start of `bytes`. A failure
+    /// does not advance the nonce.
+    fn open(&mut self, head: &[u8], bytes: &mut [u8], from: usize) -> io::Result<()> {
         let nonce = self.next_nonce()?;
-        let opened = (self.key).open_in_place(nonce, Aad::from(head), sealed);
+        let opened = (self.key).open_within(nonce, Aad::from(head), bytes, from..);
         self.on_record(opened.map_err(|_| forged())?.len());
         Ok(())
     }
@@ -129,45 +132,87 @@ fn forged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
+/// Returns the length of the record that begins `bytes`, or `None` if its header is incomplete.
+fn record_len(bytes: &[u8]) -> io::Result<Option<usize>> {
+    match bytes
+        .first_chunk()
+        .map(|head| u32::from_le_bytes(*head) as usize)
+    {
+        None => Ok(None),
+        // Empty records are never sent.
+        Some(len @ 1..=CONTENT_MAX) => Ok(Some(HEAD + len + TAG)),
+        Some(_) => Err(forged()),
+    }
+}
+
 struct Incoming {
     key: Key,
     bytes: Vec<u8>,
-    /// Range of `bytes` that holds the unread plaintext of the last decrypted record.
+    /// Range of `bytes` that holds the unread plaintext.
     content: Range<usize>,
-    /// Range of `bytes` that holds the ciphertext received after that record.
+    /// Range of `bytes` that holds the ciphertext received after that.
     sealed: Range<usize>,
+    /// Why a record was rejected. All reads after the preceding content fail.
+    failure: Option<io::Error>,
 }
 
 impl Incoming {
-    /// Returns the length of the next record, or `None` if its header is incomplete.
-    fn next_len(&self) -> Option<usize> {
-        let head = self.bytes[self.sealed.clone()].first_chunk::<HEAD>()?;
-        Some(HEAD + u32::from_le_bytes(*head) as usize + TAG)
-    }
-
-    /// Decrypts the next record. Returns `false` if it has not been fully received.
-    fn open_next(&mut self) -> io::Result<bool> {
-        let Some(len) = self.next_len() else {
-            return Ok(false);
+    /// Decrypts the complete records in `bytes`, and joins their content at its start. Returns the
+    /// length of that content, and the offset of the remaining ciphertext.
+    fn open_all(&mut self, bytes: &mut [u8]) -> (usize, usize) {
+        let (mut end, mut next) = (0, 0);
+        let mut open = || {
+            while let Some(len) = record_len(&bytes[next..])?
+                && next + len <= bytes.len()
+            {
+                let content_len = len - HEAD - TAG;
+                let head = (content_len as u32).to_le_bytes();
+                self.key
+                    .open(&head, &mut bytes[end..next + len], next + HEAD - end)?;
+                (end, next) = (end + content_len, next + len);
+            }
+            Ok(())
         };
-        // Empty records are never sent.
-        if len <= HEAD + TAG || len > RECORD_MAX {
-            return Err(forged());
-        }
-        if self.sealed.len() < len {
-            return Ok(false);
-        }
-        let start = self.sealed.start;
-        let (head, sealed) = self.bytes[start..start + len].split_at_mut(HEAD);
-        self.key.open(head, sealed)?;
-        self.content = start + HEAD..start + len - TAG;
-        self.sealed.start += len;
-        Ok(true)
+        self.failure = open().err();
+        (
+            end,
+            if self.failure.is_some() {
+                bytes.len()
+            } else {
+                next
+            },
+        )
     }
 
-    /// Reads more ciphertext. Must only be called when no plaintext is pending. Returns `false` on
-    /// EOF at a record boundary.
-    fn poll_more(
+    fn grow(&mut self, len: usize) {
+        if self.bytes.len() < len {
+            self.bytes.resize(len.next_power_of_two(), 0);
+        }
+    }
+
+    /// Reads and decrypts in `out`, and keeps an incomplete last record. Nothing may be pending.
+    /// Returns `false` on EOF.
+    fn poll_direct(
+        &mut self,
+        stream: &mut Transport,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<bool>> {
+        let start = out.filled().len();
+        ready!(Pin::new(stream).poll_read(cx, out))?;
+        let read = &mut out.filled_mut()[start..];
+        let (end, next) = self.open_all(read);
+        let (rest, is_open) = (&read[next..], !read.is_empty());
+        self.grow(rest.len());
+        self.bytes[..rest.len()].copy_from_slice(rest);
+        self.sealed = 0..rest.len();
+        out.set_filled(start + end);
+        Poll::Ready(Ok(is_open))
+    }
+
+    /// Reads and decrypts in `self.bytes`. No plaintext may be pending. Returns `false` on EOF at a
+    /// record boundary.
+    fn poll_buffered(
         &mut self,
         stream: &mut Transport,
         cx: &mut Context<'_>,
@@ -177,14 +222,13 @@ impl Incoming {
             self.bytes.copy_within(self.sealed.clone(), 0);
             self.sealed = 0..len;
         }
-        let wanted = self.next_len().unwrap_or(0).max(READ_MIN);
-        if self.bytes.len() < wanted {
-            self.bytes.resize(wanted.next_power_of_two(), 0);
-        }
+        self.grow(record_len(&self.bytes[..len])?.unwrap_or(0).max(READ_MIN));
         let mut room = ReadBuf::new(&mut self.bytes[len..]);
         ready!(Pin::new(stream).poll_read(cx, &mut room))?;
         let read = room.filled().len();
-        self.sealed.end += read;
+        let mut bytes = std::mem::take(&mut self.bytes);
+        let (end, next) = self.open_all(&mut bytes[..len + read]);
+        (self.bytes, self.content, self.sealed) = (bytes, 0..end, next..len + read);
         Poll::Ready(match read {
             0 if len > 0 => Err(io::ErrorKind::UnexpectedEof.into()),
             read => Ok(read > 0),
@@ -200,60 +244,64 @@ impl Incoming {
 
 struct Outgoing {
     key: Key,
-    /// The record being built: the length header, the content so far and, once encrypted, the tag.
-    record: Vec<u8>,
-    is_sealed: bool,
-    /// Number of bytes of the encrypted record already written to the stream.
+    /// Encrypted records, followed by the header and content of the record being built, if any.
+    bytes: Vec<u8>,
+    /// The length of the encrypted records.
+    sealed: usize,
+    /// Number of their bytes already written to the stream.
     sent: usize,
 }
 
 impl Outgoing {
-    /// Returns whether the record is full or already encrypted.
-    fn is_closed(&self) -> bool {
-        self.is_sealed || self.record.len() == HEAD + CONTENT_MAX
+    fn is_full(&self) -> bool {
+        self.sealed + RECORD_MAX > BATCH_MAX
     }
 
-    /// Appends as much of `bytes` as fits and returns the number of bytes copied. The record must
-    /// not be encrypted yet.
-    fn put(&mut self, bytes: &[u8]) -> usize {
-        let len = self.record.len();
-        let taken = bytes.len().min(HEAD + CONTENT_MAX - len);
-        let wanted = len + taken + TAG;
-        if wanted > self.record.capacity() {
-            let capacity = wanted.next_power_of_two();
-            self.record.reserve_exact(capacity - len);
+    /// Appends as much of `content` as fits and returns the number of bytes copied.
+    fn put(&mut self, content: &[u8]) -> io::Result<usize> {
+        let len = self.bytes.len();
+        let overhead = (content.len() / CONTENT_MAX + 2) * (HEAD + TAG);
+        let wanted = BATCH_MAX.min(len + content.len() + overhead);
+        self.bytes.reserve_exact(wanted.next_power_of_two() - len);
+        let mut rest = content;
+        while !rest.is_empty() && !self.is_full() {
+            if self.bytes.len() == self.sealed {
+                self.bytes.extend_from_slice(&[0; HEAD]);
+            }
+            let room = self.sealed + HEAD + CONTENT_MAX - self.bytes.len();
+            let taken = rest.len().min(room);
+            self.bytes.extend_from_slice(&rest[..taken]);
+            rest = &rest[taken..];
+            if taken == room {
+                self.seal()?;
+            }
         }
-        self.record.extend_from_slice(&bytes[..taken]);
-        taken
+        Ok(content.len() - rest.len())
     }
 
+    /// Encrypts the record being built, if any.
     fn seal(&mut self) -> io::Result<()> {
-        let (head, content) = self.record.split_at_mut(HEAD);
-        head.copy_from_slice(&(content.len() as u32).to_le_bytes());
-        let tag = self.key.seal(head, content)?;
-        self.record.extend_from_slice(tag.as_ref());
-        self.is_sealed = true;
+        if let Some((head, content)) = self.bytes[self.sealed..].split_at_mut_checked(HEAD) {
+            head.copy_from_slice(&(content.len() as u32).to_le_bytes());
+            let tag = self.key.seal(head, content)?;
+            self.bytes.extend_from_slice(tag.as_ref());
+            self.sealed = self.bytes.len();
+        }
         Ok(())
     }
 
-    /// Encrypts and sends the buffered record. Returns `Ready` once all of it is written.
+    /// Encrypts and sends the buffered records. Returns `Ready` once all are written.
     fn poll_send(&mut self, stream: &mut Transport, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.is_sealed {
-            if self.record.len() == HEAD {
-                return Poll::Ready(Ok(()));
-            }
-            self.seal()?;
-        }
-        while self.sent < self.record.len() {
-            let rest = &self.record[self.sent..];
+        self.seal()?;
+        while self.sent < self.sealed {
+            let rest = &self.bytes[self.sent..];
             match ready!(Pin::new(&mut *stream).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 sent => self.sent += sent,
             }
         }
-        self.record.truncate(HEAD);
-        self.is_sealed = false;
-        self.sent = 0;
+        self.bytes.clear();
+        (self.sealed, self.sent) = (0, 0);
         Poll::Ready(Ok(()))
     }
 }
@@ -283,11 +331,12 @@ impl Channel {
                 bytes: Vec::new(),
                 content: 0..0,
                 sealed: 0..0,
+                failure: None,
             },
             outgoing: Outgoing {
                 key: Key::new(writes, policy)?,
-                record: vec![0; HEAD],
-                is_sealed: false,
+                bytes: Vec::new(),
+                sealed: 0,
                 sent: 0,
             },
         })
@@ -309,8 +358,16 @@ impl AsyncRead for Channel {
         let Channel {
             stream, incoming, ..
         } = self.get_mut();
-        while incoming.content.is_empty() && !incoming.open_next()? {
-            if !ready!(incoming.poll_more(stream, cx))? {
+        let room = buf.remaining();
+        while incoming.content.is_empty() {
+            if let Some(error) = &incoming.failure {
+                return Poll::Ready(Err(io::Error::new(error.kind(), error.to_string())));
+            }
+            let is_open = match room >= RECORD_MAX && incoming.sealed.is_empty() {
+                true => ready!(incoming.poll_direct(stream, cx, buf))?,
+                false => ready!(incoming.poll_buffered(stream, cx))?,
+            };
+            if !is_open || buf.remaining() < room {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -325,25 +382,13 @@ impl AsyncWrite for Channel {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
         let Channel {
             stream, outgoing, ..
         } = self.get_mut();
-        if outgoing.is_closed() {
+        if outgoing.is_full() {
             ready!(outgoing.poll_send(stream, cx))?;
         }
-        Poll::Ready(Ok(bufs.iter().map(|buf| outgoing.put(buf)).sum()))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
+        Poll::Ready(outgoing.put(buf))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -351,6 +396,9 @@ impl AsyncWrite for Channel {
             stream, outgoing, ..
         } = self.get_mut();
         ready!(outgoing.poll_send(stream, cx))?;
+        if outgoing.bytes.capacity() > RECORD_MAX {
+            outgoing.bytes = Vec::new();
+        }
         Pin::new(stream).poll_flush(cx)
     }
 
@@ -405,18 +453,39 @@ mod tests {
 
     /// Feeds `bytes` to a receiver, and returns the decrypted text and the final error, if any.
     async fn read(bytes: &[u8]) -> (String, Option<io::ErrorKind>) {
+        let buffered = read_into(bytes, &mut [0]).await;
+        assert_eq!(read_into(bytes, &mut vec![0; RECORD_MAX]).await, buffered);
+        buffered
+    }
+
+    async fn read_into(bytes: &[u8], out: &mut [u8]) -> (String, Option<io::ErrorKind>) {
         let (mut wire, b) = tokio::io::duplex(1 << 10);
         wire.write_all(bytes).await.expect("room");
         drop(wire);
         let (mut b, mut text) = (reader(b), String::new());
         loop {
-            match b.read_u8().await {
-                Ok(byte) => text.push(byte.into()),
-                // `read_u8` also reports a clean EOF as an error.
-                Err(_) if b.incoming.sealed.is_empty() => return (text, None),
-                Err(error) => return (text, Some(error.kind())),
+            match b.read(out).await {
+                Ok(0) => return (text, None),
+                Ok(len) => text += &String::from_utf8_lossy(&out[..len]),
+                Err(error) => {
+                    assert!(b.read(out).await.is_err(), "a failure is final");
+                    return (text, Some(error.kind()));
+                }
             }
         }
+    }
+
+    #[test]
+    fn a_batch_takes_one_write_and_one_read_without_a_copy() {
+        run(async {
+            let (a, b) = tokio::io::duplex(BATCH_MAX);
+            let (mut a, mut b, mut bytes) = (writer(a), reader(b), vec![7; BATCH_MAX]);
+            let len = a.write(&bytes).await.expect("room");
+            a.flush().await.expect("room");
+            assert_eq!(b.read(&mut bytes).await.expect("records"), len);
+            assert!(bytes[..len] == vec![7; 4 * CONTENT_MAX]);
+            assert_eq!(a.outgoing.bytes.capacity() + b.incoming.bytes.capacity(), 0);
+        });
     }
 
     #[test]
@@ -491,7 +560,7 @@ mod tests {
             assert_eq!(has_first_key, number < 2, "record {number}");
             assert!(!seen.contains(&record), "a key and nonce were reused");
             seen.push(record.clone());
-            reader.open(b"head", &mut record).expect("the same key");
+            reader.open(b"head", &mut record, 0).expect("the same key");
             assert_eq!(&record[..4], b"text");
         }
     }
@@ -506,7 +575,7 @@ mod tests {
                 encrypted(&mut writer).ok().as_ref(),
                 (number < 2).then_some(&record)
             );
-            assert_eq!(reader.open(b"head", &mut record).is_ok(), number < 2);
+            assert_eq!(reader.open(b"head", &mut record, 0).is_ok(), number < 2);
         }
     }
 
@@ -537,9 +606,7 @@ mod tests {
         run(async {
             let (a, mut wire) = tokio::io::duplex(1 << 10);
             let mut a = writer(a);
-            assert!(a.is_write_vectored());
-            let pieces = [IoSlice::new(b"head"), IoSlice::new(b"content")];
-            assert_eq!(a.write_vectored(&pieces).await.expect("room"), 11);
+            a.write_all(b"headcontent").await.expect("room");
             a.write_all(b" and more").await.expect("room");
             a.shutdown().await.expect("room");
             let mut bytes = Vec::new();
@@ -557,7 +624,7 @@ mod tests {
         fn data_round_trips(
             room in 50_usize..200_000,
             pieces in prop::collection::vec((0_usize..150_000, any::<bool>()), 0..6),
-            part in 50_usize..100_000,
+            part in 50_usize..200_000,
         ) {
             run(async {
                 let (a, b) = tokio::io::duplex(room);
@@ -587,7 +654,7 @@ mod tests {
                 };
                 let ((), read) = tokio::join!(write, read);
                 assert!(read == all, "{} of {len} bytes", read.len());
-                assert!(a.outgoing.record.capacity() <= RECORD_MAX);
+                assert!(a.outgoing.bytes.capacity() <= BATCH_MAX);
                 assert!(b.incoming.bytes.capacity() <= RECORD_MAX);
             });
         }

@@ -34,7 +34,7 @@ const HEAD: usize = 4;
 /// Frames up to this length are copied out of the read buffer, so that the buffer can be reused.
 const SMALL: usize = 16 << 10;
 /// Maximum growth of the read buffer per read, because a frame's declared length is not trusted.
-const STEP: usize = 1 << 20;
+const STEP: usize = 8 << 20;
 const READ_MIN: usize = 4 << 10;
 /// No further messages are queued while this many bytes are waiting to be sent.
 const WAITING_MAX: usize = 256 << 10;
@@ -61,13 +61,21 @@ impl Inbox {
                 Ok(frame) => return Poll::Ready(Ok(Some(frame))),
                 Err(missing) => missing,
             };
-            self.0.reserve(missing.clamp(READ_MIN, STEP));
+            self.make_room(missing.min(STEP));
             if ready!(pin!(stream.read_buf(&mut self.0)).poll(cx))? == 0 {
                 return Poll::Ready(match self.0.is_empty() {
                     true => Ok(None),
                     false => Err(io::ErrorKind::UnexpectedEof.into()),
                 });
             }
+        }
+    }
+
+    /// Allocates at most once for the rest of a frame, because that copies what has arrived.
+    fn make_room(&mut self, missing: usize) {
+        if self.0.is_empty() || self.0.capacity() - self.0.len() < missing {
+            // The channel decrypts in this buffer, and needs room for its records' framing.
+            self.0.reserve((missing + missing / 1024).max(READ_MIN));
         }
     }
 
@@ -94,7 +102,10 @@ impl Inbox {
             self.0.advance(len);
             message
         } else {
-            self.0.split_to(len).freeze()
+            // An idle connection must not keep the frame's allocation.
+            let rest = BytesMut::from(&self.0[len..]);
+            self.0.truncate(len);
+            std::mem::replace(&mut self.0, rest).freeze()
         };
         Ok(Ok(match head {
             0 => Frame::End,
@@ -512,6 +523,21 @@ mod tests {
             assert_eq!(replies, 400);
             drop(place);
             served.await.expect("no panic").expect("no error");
+        });
+    }
+
+    #[test]
+    fn a_large_frame_stays_where_it_was_received() {
+        run(async {
+            const LEN: usize = 3 << 20;
+            let ((mut a, mut b), mut inbox) = (transports(LEN), Inbox::default());
+            let mut cx = TaskContext::from_waker(Waker::noop());
+            a.write_u32_le(LEN as u32).await.expect("room");
+            assert!(inbox.poll(&mut b, &mut cx).is_pending());
+            let place = (inbox.0.as_ptr(), inbox.0.capacity());
+            a.write_all(&vec![1; LEN - 1]).await.expect("room");
+            assert!(inbox.poll(&mut b, &mut cx).is_pending());
+            assert_eq!((inbox.0.as_ptr(), inbox.0.capacity()), place);
         });
     }
 

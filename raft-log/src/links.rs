@@ -2,7 +2,7 @@
 //! addresses and the transport.
 
 use std::future::Future;
-use std::io::{self, IoSlice};
+use std::io;
 #[cfg(not(madsim))]
 use std::io::{Read, Write};
 use std::net::IpAddr;
@@ -254,23 +254,6 @@ impl AsyncWrite for Transport {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         each!(self, s => s.poll_write(cx, buf), s => polled(s.write(buf)))
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        each!(self, s => s.poll_write_vectored(cx, bufs), s => polled(s.write_vectored(bufs)))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            Transport::Tcp(stream) => stream.is_write_vectored(),
-            #[cfg(not(madsim))]
-            Transport::Detached(_) => true,
-            Transport::Other(stream) => stream.is_write_vectored(),
-        }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
