@@ -83,12 +83,13 @@ impl Slowness {
         self.samples = WINDOW.min(self.samples + 1);
     }
 
-    pub fn was_just_late(&self) -> bool {
-        self.late.trailing_zeros() < RECENT
+    /// Returns whether one more late wakeup could count against this node.
+    pub fn is_suspect(&self) -> bool {
+        self.late.count_ones() >= PROMPT_MAX
     }
 
     pub fn is_slow(&self) -> bool {
-        self.late.count_ones() >= SLOW_MIN && self.was_just_late()
+        self.late.count_ones() >= SLOW_MIN && self.late.trailing_zeros() < RECENT
     }
 
     /// Returns whether this node offers to take over from a slow leader.
@@ -172,6 +173,18 @@ mod tests {
             }
             attempts
         }
+    }
+
+    #[test]
+    fn a_node_becomes_suspect_just_before_late_wakeups_count() {
+        let mut node = Slowness::default();
+        (0..WINDOW).for_each(|_| node.on_wakeup(Duration::ZERO));
+        while !node.is_suspect() {
+            node.on_wakeup(LATE * 2);
+        }
+        assert!(node.can_relieve(Moment::default()));
+        node.on_wakeup(LATE * 2);
+        assert!(!node.can_relieve(Moment::default()));
     }
 
     #[test]

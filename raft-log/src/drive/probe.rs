@@ -10,11 +10,12 @@ use crate::ticks::{self, TICK};
 /// Takes one sample per tick until the group stops.
 ///
 /// A sleep on the group's own thread costs no extra wakeup, but also ends late if that thread is
-/// merely busy. After a late sample, the next ones are therefore taken on an idle thread.
+/// merely busy. Once late samples could have consequences, they are therefore taken on an idle
+/// thread.
 pub(super) async fn probe(core: Arc<Core>) {
     while !core.stopping.load(Ordering::Relaxed) {
         let time = ticks::until(core.clock.now(), TICK);
-        let is_suspect = core.context.health.lock().slowness.was_just_late();
+        let is_suspect = core.context.health.lock().slowness.is_suspect();
         let took = match is_suspect {
             true => sleep_on_idle_thread(time).await,
             false => sleep_here(time).await,
