@@ -100,14 +100,12 @@ pub(crate) fn format_integer(is_negative: bool, magnitude: u64) -> IntText {
     const E8: u64 = 100_000_000;
     const E16: u64 = E8 * E8;
     let ascii = |digits: u64| digits | u64::from_le_bytes(*b"00000000");
-    let head = eight_digits(match magnitude {
+    let (head, len) = short_digits(match magnitude {
         ..E8 => magnitude,
         E8..E16 => magnitude / E8,
         E16.. => magnitude / E16,
     });
-    // Skip the leading zeros, but never the last digit.
-    let zeros = (head | (1 << 56)).trailing_zeros() / 8;
-    let (mut low, mut high, mut len) = (u128::from(ascii(head) >> (zeros * 8)), 0, 8 - zeros);
+    let (mut low, mut high, mut len) = (u128::from(u64::from_le_bytes(head)), 0, u32::from(len));
     if magnitude >= E8 {
         let (mut rest, head_bits) = (u128::from(ascii(eight_digits(magnitude % E8))), len * 8);
         if magnitude >= E16 {
@@ -124,6 +122,16 @@ pub(crate) fn format_integer(is_negative: bool, magnitude: u64) -> IntText {
     text.push(&high.to_le_bytes());
     text.len = len as u8;
     text
+}
+
+/// Returns the digits of a value below 100,000,000, at the start of the array, and their number.
+#[inline]
+pub(crate) fn short_digits(value: u64) -> ([u8; 8], u8) {
+    let digits = eight_digits(value);
+    // Skip the leading zeros, but never the last digit.
+    let zeros = (digits | (1 << 56)).trailing_zeros() / 8;
+    let text = (digits | u64::from_le_bytes(*b"00000000")) >> (zeros * 8);
+    (text.to_le_bytes(), 8 - zeros as u8)
 }
 
 #[inline]

@@ -131,6 +131,21 @@ pub fn bulk_len(out: &mut Vec<u8>, len: usize) {
 
 /// Appends an integer as a bulk string.
 pub fn bulk_int(out: &mut Vec<u8>, value: i64) {
+    if !(0..100_000_000).contains(&value) {
+        return long_bulk_int(out, value);
+    }
+    let (digits, len) = crate::number::short_digits(value as u64);
+    let (start, end) = (out.len(), 4 + usize::from(len));
+    out.extend_from_slice(&[0; 16]);
+    let to = &mut out[start..start + 16];
+    to[..4].copy_from_slice(&[b'$', b'0' + len, b'\r', b'\n']);
+    to[4..12].copy_from_slice(&digits);
+    to[end..end + 2].copy_from_slice(CRLF);
+    out.truncate(start + end + 2);
+}
+
+#[inline(never)]
+fn long_bulk_int(out: &mut Vec<u8>, value: i64) {
     let text = format_integer(value < 0, value.unsigned_abs());
     header(out, b'$', text.len() as i64);
     integer_line(out, text);
