@@ -23,4 +23,4 @@ pub mod raft {
     include!("generated/raft_service_simulated.rs");
 }
 
-pub use prost::Message;
+pub use prost::{Message, encode_length_delimiter};

@@ -188,6 +188,34 @@ impl Entry {
     /// # Errors
     /// Returns [`EntryError::NotInForce`] if the entry requires a higher level.
     pub fn encode(&self, level: Level) -> Result<Bytes, EntryError> {
+        Ok(self.to_message(level)?.encode_to_vec().into())
+    }
+
+    /// Like [`Entry::encode`], with `effects` as the body. That saves copying them into the entry.
+    pub(crate) fn encode_with_effects(
+        &self,
+        level: Level,
+        effects: &[u8],
+    ) -> Result<Bytes, EntryError> {
+        /// The key of `JournalEntry.effects`: field 2, length-delimited.
+        const EFFECTS_KEY: u8 = 2 << 3 | 2;
+        // Concatenated messages decode as one.
+        let head = pb::JournalEntry {
+            start_pos: self.start,
+            ..Default::default()
+        };
+        let tail = pb::JournalEntry {
+            start_pos: 0,
+            body: None,
+            ..self.to_message(level)?
+        };
+        let mut head = head.encode_to_vec();
+        head.push(EFFECTS_KEY);
+        holdfast_proto::encode_length_delimiter(effects.len(), &mut head).expect("a vector grows");
+        Ok([&head, effects, &tail.encode_to_vec()].concat().into())
+    }
+
+    fn to_message(&self, level: Level) -> Result<pb::JournalEntry, EntryError> {
         let needs = self.level();
         if needs > level {
             return Err(EntryError::NotInForce { needs, level });
@@ -214,7 +242,7 @@ impl Entry {
             ..Default::default()
         };
         self.metadata.encode(&mut entry);
-        Ok(entry.encode_to_vec().into())
+        Ok(entry)
     }
 
     /// Decodes an entry on a node that supports levels up to `knows`.

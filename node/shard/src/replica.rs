@@ -522,9 +522,11 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if this node is not serving. The caller must not execute writes in that state.
-    pub fn propose_effects(&mut self, effects: Bytes) -> Result<Proposal, NotServing> {
-        let len = effects.len() as u64;
-        self.propose(Body::Effects(effects), len, PendingKind::Effects)
+    pub fn propose_effects(&mut self, effects: &[u8]) -> Result<Proposal, NotServing> {
+        let (body, len) = (Body::Effects(Bytes::new()), effects.len() as u64);
+        self.propose_encoded(body, len, PendingKind::Effects, |entry, level| {
+            entry.encode_with_effects(level, effects)
+        })
     }
 
     /// Returns a slot for which `record` must be postponed, if any. An `Assign` record must wait if
@@ -648,6 +650,16 @@ impl Replica {
 
     /// Encodes an entry, records it as pending, and advances the position by `len`.
     fn propose(&mut self, body: Body, len: u64, kind: PendingKind) -> Result<Proposal, NotServing> {
+        self.propose_encoded(body, len, kind, Entry::encode)
+    }
+
+    fn propose_encoded(
+        &mut self,
+        body: Body,
+        len: u64,
+        kind: PendingKind,
+        encode: impl FnOnce(&Entry, Level) -> Result<Bytes, EntryError>,
+    ) -> Result<Proposal, NotServing> {
         let leadership = self.serving().ok_or(NotServing)?;
         let start = self.position;
         let level = match &body {
@@ -677,7 +689,7 @@ impl Replica {
         // Encoding fails only if the entry needs a higher format level, which should not happen.
         // Multi-part writes and external replication start only once the log has reached their
         // level, and the level never decreases.
-        let payload = entry.encode(level).map_err(|_| NotServing)?;
+        let payload = encode(&entry, level).map_err(|_| NotServing)?;
         let end = JournalPos(start.0 + len);
         self.position = end;
         self.proposed += 1;

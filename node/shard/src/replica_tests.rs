@@ -47,8 +47,8 @@ fn leading() -> (Replica, Vec<Proposal>) {
         replica.on_committed(&entry(0, 1, ME, None)),
         Ok(Step::Nothing)
     ));
-    let one = replica.propose_effects(Bytes::from_static(b"abc")).unwrap();
-    let two = replica.propose_effects(Bytes::from_static(b"de")).unwrap();
+    let one = replica.propose_effects(b"abc").unwrap();
+    let two = replica.propose_effects(b"de").unwrap();
     (replica, vec![one, two])
 }
 
@@ -105,7 +105,7 @@ fn the_entry_of_a_position_is_known_once_it_is_committed() {
     }
     assert_eq!(replica.entry_of(JournalPos(6)), None);
     for i in 0..ENDS_MAX as u64 {
-        let effects = replica.propose_effects(Bytes::from_static(b"x")).unwrap();
+        let effects = replica.propose_effects(b"x").unwrap();
         let committed = entry(i + 3, 1, ME, Some(effects.payload));
         assert!(replica.on_committed(&committed).is_ok());
     }
@@ -136,10 +136,7 @@ fn deposed_leader_keeps_committed_writes_and_rebuilds() {
         term: 2
     }));
     assert_eq!(replica.serving(), None);
-    assert_eq!(
-        replica.propose_effects(Bytes::from_static(b"x")),
-        Err(NotServing)
-    );
+    assert_eq!(replica.propose_effects(b"x"), Err(NotServing));
     let first = replica.on_committed(&entry(1, 1, ME, Some(proposals[0].payload.clone())));
     assert!(matches!(first, Ok(Step::Mine(JournalPos(3)))));
     // The new leader's first entry proves that the second proposal will never commit.
@@ -326,7 +323,7 @@ fn a_unit(leader: &mut Replica) -> Vec<Bytes> {
         .expect("as the leader");
     assert_eq!(from, 0);
     log.push(part.payload);
-    let between = leader.propose_effects(Bytes::from_static(b"between"));
+    let between = leader.propose_effects(b"between");
     log.push(between.expect("as the leader").payload);
     let (from, part) = leader
         .propose_part(unit, Bytes::from_static(b"4567"))
@@ -454,7 +451,7 @@ fn lost_parts_need_no_rebuild() {
     let mut again = begun();
     assert!(!again.on_leadership(leadership(1, 5)));
     assert!(again.serving().is_some());
-    let effects = again.propose_effects(Bytes::from_static(b"abc"));
+    let effects = again.propose_effects(b"abc");
     let payload = effects.expect("as the leader").payload;
     let mine = again.on_committed(&entry(6, 1, ME, Some(payload)));
     assert!(matches!(mine, Ok(Step::Mine(JournalPos(3)))), "{mine:?}");
@@ -542,7 +539,7 @@ fn origin_offset_commits_with_the_effects() {
     let mut leader = leader(Level::NEWEST);
     let mut propose = |offset, effects: &'static [u8]| {
         leader.next_metadata().origin = Some(Some(at(offset)));
-        let proposal = leader.propose_effects(Bytes::from_static(effects));
+        let proposal = leader.propose_effects(effects);
         proposal.expect("as the leader").payload
     };
     let (first, second) = (propose(10, b"abc"), propose(20, b"de"));
@@ -559,9 +556,9 @@ fn origin_offset_commits_with_the_effects() {
     });
     assert_eq!(restored.state().origin.as_ref(), Some(&at(10)));
     // An entry without an origin leaves it unchanged.
-    let own = leader.propose_effects(Bytes::from_static(b"f"));
+    let own = leader.propose_effects(b"f");
     leader.next_metadata().origin = Some(None);
-    let last = leader.propose_effects(Bytes::from_static(b"g"));
+    let last = leader.propose_effects(b"g");
     let [own, last] = [own, last].map(|proposal| proposal.expect("as the leader").payload);
     for (index, payload, origin) in [
         (2, second, Some(at(20))),
@@ -654,7 +651,7 @@ fn log_of(events: Vec<Event>) -> Vec<Committed> {
         let pick =
             |index: &prop::sample::Index| (!open.is_empty()).then(|| index.index(open.len()));
         let proposal = match event {
-            Event::Effects => leader.propose_effects(content),
+            Event::Effects => leader.propose_effects(&content),
             Event::Begin => {
                 open.extend(leader.begin_unit().map(|unit| (unit, 0)));
                 continue;
@@ -842,4 +839,15 @@ fn slots_that_have_an_epoch_are_not_staged_without_it() {
     assert_eq!(leader.propose_record(stage(newer)).err(), Some(NotServing));
     let least = SlotEpochs::uniform(&slots, SlotEpoch::default());
     assert!(leader.propose_record(stage(least)).is_ok());
+}
+
+#[test]
+fn borrowed_effects_have_the_same_encoding() {
+    for (start, len) in [(0, 0), (7, 1), (1 << 40, 70_000)] {
+        let effects = vec![b'x'; len];
+        let mut entry = Entry::new(start, Body::Effects(effects.clone().into()));
+        entry.metadata.time_ms = Some(start);
+        let borrowed = entry.encode_with_effects(Level::SETTINGS, &effects);
+        assert_eq!(borrowed.unwrap(), entry.encode(Level::SETTINGS).unwrap());
+    }
 }

@@ -375,10 +375,7 @@ impl Journal for QuorumJournal {
         {
             return self.append_unit(unit, effects, vec![Span::Literal(0..effects.len())]);
         }
-        match self
-            .replica
-            .propose_effects(Bytes::copy_from_slice(effects))
-        {
+        match self.replica.propose_effects(effects) {
             Ok(proposal) => self.send(proposal),
             Err(_) => panic!("{NOT_SERVING}"),
         }

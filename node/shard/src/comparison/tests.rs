@@ -87,7 +87,7 @@ impl Shard {
 #[test]
 fn a_probe_matches_only_the_entry_that_the_primary_has_executed() {
     let mut primary = log(A);
-    let write = primary.propose_effects("write".into()).unwrap().payload;
+    let write = primary.propose_effects(b"write").unwrap().payload;
     let sent = Comparison::default().probe(B, (&engine(0, 0), &primary), 0, 0);
     let probe = sent.unwrap().probe;
     for (term, expected) in [(1, Ordering::Equal), (2, Ordering::Greater)] {
