@@ -115,6 +115,7 @@ pub async fn greet(core: Arc<Core>) {
     let (mut told, mut told_at, mut saved_at) = (Mark::default(), led, led);
     let (mut asked_at, mut sought_at) = (led, led);
     let mut told_condition = None;
+    let mut failed_rounds = 0_u64;
     // The task that checks whether this node is still a member. It runs in the background because
     // it may take seconds, and members that start meanwhile wait for a greeting.
     let mut asking: Option<JoinHandle<()>> = None;
@@ -150,7 +151,8 @@ pub async fn greet(core: Arc<Core>) {
             true => IDLE_INTERVAL - rest,
             false => GREET_INTERVAL,
         };
-        let again = has_news || asked_at.elapsed() > interval;
+        // Retry once without waiting, or a single lost greeting would make this node seem down.
+        let again = has_news || failed_rounds == 1 || asked_at.elapsed() > interval;
         let met = core.met();
         let membership = metrics.membership_config.membership();
         let newer = core.newer_membership();
@@ -217,9 +219,11 @@ pub async fn greet(core: Arc<Core>) {
             }));
         }
         if answers.values().any(|answer| *answer == Answer::Silent) {
+            failed_rounds += 1;
             pause = (pause * 2).min(ROUND_MAX);
             sleep(pause).await;
         } else {
+            failed_rounds = 0;
             pause = ROUND;
             core.doze(pause).await;
         }
