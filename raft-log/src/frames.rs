@@ -61,8 +61,8 @@ impl Inbox {
                 Ok(frame) => return Poll::Ready(Ok(Some(frame))),
                 Err(missing) => missing,
             };
-            self.make_room(missing.min(STEP));
-            if ready!(pin!(stream.read_buf(&mut self.0)).poll(cx))? == 0 {
+            let mut room = self.make_room(missing.min(STEP));
+            if ready!(pin!(stream.read_buf(&mut room)).poll(cx))? == 0 {
                 return Poll::Ready(match self.0.is_empty() {
                     true => Ok(None),
                     false => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -72,11 +72,14 @@ impl Inbox {
     }
 
     /// Allocates at most once for the rest of a frame, because that copies what has arrived.
-    fn make_room(&mut self, missing: usize) {
+    /// The returned space ends soon after the frame, because [`Inbox::take`] copies what follows.
+    fn make_room(&mut self, missing: usize) -> impl BufMut + '_ {
+        // The channel decrypts in this buffer, and needs room for its records' framing.
+        let wanted = missing + missing / 1024;
         if self.0.is_empty() || self.0.capacity() - self.0.len() < missing {
-            // The channel decrypts in this buffer, and needs room for its records' framing.
-            self.0.reserve((missing + missing / 1024).max(READ_MIN));
+            self.0.reserve(wanted.max(READ_MIN));
         }
+        (&mut self.0).limit(wanted.max(SMALL))
     }
 
     /// Removes and returns the first frame, or returns the number of missing bytes if it is
@@ -539,6 +542,18 @@ mod tests {
             assert!(inbox.poll(&mut b, &mut cx).is_pending());
             assert_eq!((inbox.0.as_ptr(), inbox.0.capacity()), place);
         });
+    }
+
+    #[test]
+    fn little_is_read_beyond_a_large_frame() {
+        const LEN: usize = STEP + (1 << 20);
+        let mut bytes = vec![0; 2 * STEP];
+        bytes[..HEAD].copy_from_slice(&(LEN as u32).to_le_bytes());
+        let mut inbox = Inbox::default();
+        let mut cx = TaskContext::from_waker(Waker::noop());
+        let frame = inbox.poll(&mut bytes.as_slice(), &mut cx);
+        assert!(matches!(frame, Poll::Ready(Ok(Some(Frame::Message(it)))) if it.len() == LEN));
+        assert!(inbox.0.len() <= SMALL, "{} bytes", inbox.0.len());
     }
 
     #[test]
