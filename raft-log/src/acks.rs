@@ -31,6 +31,8 @@ struct Ack {
     /// How long after a request the member refuses to vote for another leader. This is the shortest
     /// such time that it has reported in this term (see [`Acks::note`]).
     promise: Duration,
+    /// The round-trip time of the last answered heartbeat.
+    round_trip: Option<Duration>,
 }
 
 /// The acknowledgements from all members, shared by the connections to them.
@@ -69,6 +71,7 @@ impl Acks {
                 leader_term,
                 sent,
                 promise,
+                round_trip: None,
             };
             let mut acks = self.lock();
             let known = acks.entry(member).or_insert(ack);
@@ -84,6 +87,19 @@ impl Acks {
         if self.wanted().is_some_and(|wanted| sent > wanted) {
             self.news.notify_one();
         }
+    }
+
+    /// Records the round-trip time of a heartbeat. Call this after [`Acks::note`].
+    pub fn note_round_trip(&self, member: &MemberId, round_trip: Option<Duration>) {
+        if let Some(ack) = self.lock().get_mut(member) {
+            ack.round_trip = round_trip;
+        }
+    }
+
+    /// Returns whether the last heartbeat that `member` answered took less than `limit`.
+    pub fn answers_within(&self, member: &MemberId, limit: Duration) -> bool {
+        let round_trip = self.lock().get(member).and_then(|ack| ack.round_trip);
+        round_trip.is_some_and(|it| it < limit)
     }
 
     fn full(&self) -> MutexGuard<'_, BTreeSet<MemberId>> {
@@ -279,6 +295,11 @@ impl InFlight {
         self.lock().ended = Some(now);
     }
 
+    /// Returns the age of the request that the next response answers.
+    pub fn oldest_age(&self, now: Moment) -> Option<Duration> {
+        self.lock().requests.front().map(|it| now.since(it.at))
+    }
+
     /// Records a response and returns the request that it answers.
     pub fn answered(&self, now: Moment) -> Option<Asked> {
         let mut flight = self.lock();
@@ -419,6 +440,27 @@ mod tests {
         assert!(acks.needs_padding(&member));
         acks.note_length(&member, LONG);
         assert!(!acks.needs_padding(&member));
+    }
+
+    #[test]
+    fn a_late_response_is_timed_from_its_own_request() {
+        let (acks, member) = (Acks::default(), MemberId([2; 20]));
+        let leader_term = LeaderId {
+            term: 1,
+            node_id: MemberId([1; 20]),
+        };
+        let at = |ms| Moment::default().after(Duration::from_millis(ms));
+        let is_near = || acks.answers_within(&member, Duration::from_millis(32));
+        let under_way = InFlight::default();
+        under_way.sent(leader_term, at(0), 0);
+        under_way.sent(leader_term, at(128), 0);
+        acks.note(member, leader_term, at(0), PROMISE);
+        assert!(!is_near(), "not measured yet");
+        for expected in [false, true] {
+            acks.note_round_trip(&member, under_way.oldest_age(at(130)));
+            under_way.answered(at(130));
+            assert_eq!(is_near(), expected);
+        }
     }
 
     #[test]

@@ -115,12 +115,7 @@ impl Heartbeats {
         });
         let answer = self.next_answer(asks).await;
         if let (Some(request), Ok(Ok(_))) = (copy, &answer) {
-            let round_trip = self.context.clock.now().since(sent);
-            self.last = Some(Accepted {
-                request,
-                sent,
-                round_trip,
-            });
+            self.last = Some(Accepted { request, sent });
         }
         answer
     }
@@ -212,8 +207,10 @@ impl ConnectionTask {
         (self.context.health.lock()).on_reply(self.target, report, now);
         let answer = append_reply(reply);
         if let Ok(reply) = &answer {
+            let round_trip = under_way.oldest_age(now);
             self.context
                 .on_append_reply(self.target, under_way, promise, reply);
+            self.context.acks.note_round_trip(&self.target, round_trip);
             self.context.acks.notify_followed();
         }
         self.tell(answer);

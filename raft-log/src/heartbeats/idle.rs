@@ -22,7 +22,6 @@ use crate::types::{Role, SILENT};
 pub(super) struct Accepted {
     pub request: AppendRequest,
     pub sent: Moment,
-    pub round_trip: Duration,
 }
 
 impl Accepted {
@@ -37,10 +36,7 @@ impl Accepted {
         // Every third heartbeat is sent, or more if the witness would miss its leader. Its election
         // timeout may differ from this node's, and is known only through its promise.
         let gap_max = (interval * 7 / 2).min(promise * 5 / 3).min(SILENT / 2);
-        // The lease outlasts the interval by three quarters, of which holding back takes one.
-        self.round_trip < interval / 2
-            && now.since(self.sent) + interval < gap_max
-            && self.request == *request
+        now.since(self.sent) + interval < gap_max && self.request == *request
     }
 
     /// Holds `request` back if it may be unnecessary, and returns whether it has proved to be.
@@ -53,9 +49,14 @@ impl Accepted {
     ) -> bool {
         let (acks, now) = (&context.acks, context.clock.now());
         let promise = acks.promise(leader_term).unwrap_or_default();
-        let is_followed = |age| context.is_followed_by_data_nodes(leader_term, now.before(age));
+        // The lease outlasts the interval by three quarters. Holding back may take one, and the
+        // witness's response another. Data nodes that take longer are not worth waiting for.
+        let limit = interval / 4;
+        let is_followed =
+            |age| context.is_followed_by_data_nodes(leader_term, now.before(age), limit);
         let may_hold = self.covers(request, now, interval, promise)
             && acks.heard(&witness, leader_term) >= Some(self.sent)
+            && acks.answers_within(&witness, limit)
             && context.commits_without_witnesses()
             && is_followed(interval * 3 / 2);
         let renewal = async {
@@ -72,21 +73,30 @@ impl Accepted {
                 changed.await;
             }
         };
-        may_hold && timeout(interval / 4, renewal).await.unwrap_or(false)
+        may_hold && timeout(limit, renewal).await.unwrap_or(false)
     }
 }
 
 impl Context {
-    /// Returns whether a quorum without witnesses has acknowledged requests sent at `since` or later.
-    fn is_followed_by_data_nodes(&self, leader_term: LeaderId, since: Moment) -> bool {
+    /// Returns whether a quorum without witnesses has acknowledged requests sent at `since` or later,
+    /// and answers heartbeats within `limit`.
+    fn is_followed_by_data_nodes(
+        &self,
+        leader_term: LeaderId,
+        since: Moment,
+        limit: Duration,
+    ) -> bool {
         let Some(metrics) = self.metrics.get() else {
             return false;
         };
         let stored = metrics.borrow_watched().membership_config.clone();
         let members = stored.membership();
+        let is_prompt = |id: &MemberId| {
+            self.acks.heard(id, leader_term) >= Some(since) && self.acks.answers_within(id, limit)
+        };
         let follows = |id: &&MemberId| {
             members.get_node(id).is_some_and(|it| it.role == Role::Data)
-                && (**id == self.me || self.acks.heard(id, leader_term) >= Some(since))
+                && (**id == self.me || is_prompt(id))
         };
         let mut configs = members.get_joint_config().iter();
         configs.all(|voters| voters.iter().filter(follows).count() * 2 > voters.len())
@@ -98,16 +108,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_repetitions_to_a_near_witness_are_omitted_and_only_briefly() {
+    fn only_repetitions_are_omitted_and_only_briefly() {
         let (ms, sent) = (Duration::from_millis, Moment::default());
-        let omitted = |all_data_matched, round_trip, interval, promise| {
+        let omitted = |all_data_matched, interval, promise| {
             let last = Accepted {
                 request: AppendRequest {
                     all_data_matched,
                     ..AppendRequest::default()
                 },
                 sent,
-                round_trip: ms(round_trip),
             };
             let times = (1..9).map(|n| sent.after(ms(interval * n)));
             let request = AppendRequest::default();
@@ -115,10 +124,9 @@ mod tests {
                 .filter(|now| last.covers(&request, *now, ms(interval), ms(promise)))
                 .count()
         };
-        assert_eq!(omitted(0, 1, 128, 270), 2);
-        assert_eq!(omitted(1, 1, 128, 270), 0, "the request differs");
-        assert_eq!(omitted(0, 70, 128, 270), 0, "the lease would lapse");
-        assert_eq!(omitted(0, 1, 128, 120), 0, "its timeout is shorter");
-        assert_eq!(omitted(0, 1, 896, 9000), 0, "it would seem silent");
+        assert_eq!(omitted(0, 128, 270), 2);
+        assert_eq!(omitted(1, 128, 270), 0, "the request differs");
+        assert_eq!(omitted(0, 128, 120), 0, "its timeout is shorter");
+        assert_eq!(omitted(0, 896, 9000), 0, "it would seem silent");
     }
 }
