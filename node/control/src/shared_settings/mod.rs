@@ -155,7 +155,7 @@ impl Replicator {
     /// Returns the logs that this node still belongs to.
     fn groups(&self) -> Vec<Group> {
         let mut groups = self.server.groups();
-        groups.retain(|group| !group.is_stopping() && !group.status().removed);
+        groups.retain(|group| !group.is_stopping() && !group.removed().get());
         groups
     }
 
