@@ -17,6 +17,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context as TaskContext, Poll, Waker, ready};
 
+use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, StreamExt};
 use holdfast_proto::raft::{AppendReply, AppendRequest};
@@ -73,7 +74,7 @@ impl Inbox {
 
     /// Allocates at most once for the rest of a frame, because that copies what has arrived.
     /// The returned space ends soon after the frame, because [`Inbox::take`] copies what follows.
-    fn make_room(&mut self, missing: usize) -> impl BufMut + '_ {
+    fn make_room(&mut self, missing: usize) -> Limit<&mut BytesMut> {
         // The channel decrypts in this buffer, and needs room for its records' framing.
         let wanted = missing + missing / 1024;
         if self.0.is_empty() || self.0.capacity() - self.0.len() < missing {
