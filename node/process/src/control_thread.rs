@@ -60,8 +60,8 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
             ticks::begin();
             let runtime = match tokio::runtime::Builder::new_current_thread()
                 .enable_all()
-                // Keep the blocking threads for disk I/O alive. If none were left and the OS
-                // refused to create another, tokio would bring down the process.
+                // Keep the blocking threads alive. If there were none and the OS refused to
+                // create one, tokio would bring down the process.
                 .thread_keep_alive(Duration::MAX)
                 .build()
             {
@@ -71,6 +71,10 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
                     std::process::abort();
                 }
             };
+            if is_needed(&parts.config) {
+                // Create the first blocking thread while the OS still allows it.
+                drop(runtime.spawn_blocking(|| ()));
+            }
             // Run as a spawned task, because each wakeup of the `block_on` future itself costs a
             // system call.
             let task = runtime.spawn(run(parts, inbox));

@@ -35,6 +35,8 @@ mod reclaim;
 mod replace;
 #[cfg(not(madsim))]
 mod std_disk;
+#[cfg(not(madsim))]
+pub(crate) mod threads;
 mod writeback;
 
 pub use mem::{Crash, MemDisk};

@@ -11,6 +11,7 @@ use rustix::buffer::spare_capacity;
 use rustix::io::{pwritev, retry_on_intr};
 
 use super::replace::replace_file;
+use super::threads::{POOL, Pool};
 use super::{
     DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Parts, with_suffix,
     write_back_parts,
@@ -21,7 +22,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The real file system.
 ///
-/// On a tokio runtime, every call runs on the blocking thread pool to keep the runtime responsive.
+/// On a tokio runtime, every call runs on a pool of threads to keep the runtime responsive.
 /// On other threads, such as the log thread, calls block the calling thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StdDisk {
@@ -39,9 +40,38 @@ impl StdDisk {
     pub fn for_plain_nodes() -> Self {
         StdDisk { is_lenient: true }
     }
+
+    fn replace_on(self, pool: &'static Pool, path: &Path, data: Bytes) -> DiskFuture<'static, ()> {
+        let (path, is_lenient) = (path.to_path_buf(), self.is_lenient);
+        let waits = Arc::new(());
+        let waiting = Arc::downgrade(&waits);
+        let replaced = run_on(pool, move || {
+            // Dropping the future does not stop the blocking task, so check for cancellation
+            // explicitly.
+            let go_on = || match waiting.strong_count() {
+                0 => Err(io::Error::other("the file operation was cancelled")),
+                _ => Ok(()),
+            };
+            let sync_dir = |dir: &Path| sync_dir(dir, is_lenient);
+            at(&path, replace_file(&path, &data, go_on, sync_dir))
+        });
+        Box::pin(async move {
+            let replaced = replaced.await;
+            drop(waits);
+            replaced
+        })
+    }
 }
 
 fn run<'a, T, F>(f: F) -> DiskFuture<'a, T>
+where
+    T: Send + 'static,
+    F: FnOnce() -> io::Result<T> + Send + 'static,
+{
+    run_on(&POOL, f)
+}
+
+fn run_on<'a, T, F>(pool: &'static Pool, f: F) -> DiskFuture<'a, T>
 where
     T: Send + 'static,
     F: FnOnce() -> io::Result<T> + Send + 'static,
@@ -50,10 +80,9 @@ where
         if tokio::runtime::Handle::try_current().is_err() {
             return f();
         }
-        match tokio::task::spawn_blocking(f).await {
-            Ok(result) => result,
-            Err(join) => Err(io::Error::other(join)),
-        }
+        let (done, result) = tokio::sync::oneshot::channel();
+        pool.run(Box::new(move || drop(done.send(f()))))?;
+        result.await.map_err(io::Error::other)?
     })
 }
 
@@ -382,24 +411,7 @@ impl Disk for StdDisk {
     /// Runs all steps in one blocking task. Running each step separately would wake a pool thread
     /// and then the runtime every time, which on a busy machine takes longer than the disk I/O.
     fn replace<'a>(&'a self, path: &'a Path, data: Bytes) -> DiskFuture<'a, ()> {
-        let (path, is_lenient) = (path.to_path_buf(), self.is_lenient);
-        let waits = Arc::new(());
-        let waiting = Arc::downgrade(&waits);
-        let replaced = run(move || {
-            // Dropping the future does not stop the blocking task, so check for cancellation
-            // explicitly.
-            let go_on = || match waiting.strong_count() {
-                0 => Err(io::Error::other("the file operation was cancelled")),
-                _ => Ok(()),
-            };
-            let sync_dir = |dir: &Path| sync_dir(dir, is_lenient);
-            at(&path, replace_file(&path, &data, go_on, sync_dir))
-        });
-        Box::pin(async move {
-            let replaced = replaced.await;
-            drop(waits);
-            replaced
-        })
+        self.replace_on(&POOL, path, data)
     }
 
     fn lock<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Box<dyn DiskLock>> {
@@ -520,25 +532,22 @@ mod tests {
 
     /// Dropping the future of a replacement must cancel it. A late replacement could overwrite
     /// newer content, or refer to files that have since been removed.
-    #[test]
-    fn dropping_the_future_cancels_the_replacement() {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.max_blocking_threads(1).build();
-        runtime.expect("a runtime").block_on(async {
-            let dir = tempfile::tempdir().expect("a directory");
-            let path = dir.path().join("current");
-            let (go_on, hangs) = std::sync::mpsc::channel::<()>();
-            let busy = tokio::task::spawn_blocking(move || hangs.recv());
-            let disk = StdDisk::new();
-            let mut replaced = disk.replace(&path, Bytes::from("old"));
-            let mut cx = Context::from_waker(Waker::noop());
-            assert!(replaced.as_mut().poll(&mut cx).is_pending());
-            drop(replaced);
-            go_on.send(()).expect("the thread waits");
-            assert_eq!(busy.await.expect("it has ended"), Ok(()));
-            // `stat` runs on the only blocking thread, after the cancelled replacement.
-            assert_eq!(disk.stat(&path).await.expect("looked for"), None);
-        });
+    #[tokio::test]
+    async fn dropping_the_future_cancels_the_replacement() {
+        static SINGLE: Pool = Pool::new(1, std::time::Duration::ZERO);
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("current");
+        let (go_on, hangs) = std::sync::mpsc::channel::<()>();
+        let busy = SINGLE.run(Box::new(move || hangs.recv().expect("released")));
+        busy.expect("a thread");
+        let mut replaced = StdDisk::new().replace_on(&SINGLE, &path, Bytes::from("old"));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(replaced.as_mut().poll(&mut cx).is_pending());
+        drop(replaced);
+        go_on.send(()).expect("the thread waits");
+        // This runs on the only thread, after the cancelled replacement.
+        let exists = run_on(&SINGLE, move || path.try_exists()).await;
+        assert!(!exists.expect("looked for"));
     }
 
     #[tokio::test]

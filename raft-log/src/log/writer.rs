@@ -606,7 +606,7 @@ impl Writer {
     }
 }
 
-/// Blocks the writer's dedicated thread for `time`.
+/// Blocks the writer's thread for `time`.
 #[cfg(not(madsim))]
 async fn pause(time: Duration) {
     std::thread::sleep(time);
@@ -618,12 +618,16 @@ async fn pause(time: Duration) {
     madsim::time::sleep(time).await;
 }
 
-/// Starts the writer on a dedicated thread, so that no other thread blocks on its disk I/O.
+/// Starts the writer. A data node's only log has a dedicated thread. A witness has many logs, which
+/// occupy a thread only while they write.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned.
 #[cfg(not(madsim))]
 pub fn spawn(writer: Writer) -> std::io::Result<()> {
+    if writer.owner.role == crate::types::Role::Witness {
+        return disk::threads::POOL.spawn(Box::pin(writer.run()));
+    }
     let name = format!("log-{}", &writer.owner.shard.to_string()[..8]);
     std::thread::Builder::new()
         .name(name)

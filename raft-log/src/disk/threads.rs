@@ -1,0 +1,186 @@
+//! The threads that perform blocking disk operations.
+//!
+//! A job gets an idle thread or a new one, so a slow or hung file delays no other. Idle threads
+//! exit, so their number follows the operations in progress rather than the number of logs.
+//!
+//! Unlike tokio's blocking pool, this one can shrink and still keep a last thread, for when the
+//! system refuses to create more. Jobs then wait in order of arrival.
+
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use crate::rt::lock;
+
+/// The pool of this process. The limit is for a hung disk, on which abandoned operations pile up.
+pub static POOL: Pool = Pool::new(1024, Duration::from_secs(5));
+
+type Job = Box<dyn FnOnce() + Send>;
+
+pub struct Pool {
+    threads_max: usize,
+    idle_timeout: Duration,
+    state: Mutex<State>,
+}
+
+struct State {
+    jobs: VecDeque<Job>,
+    /// The most recently used thread is last and gets the next job, so that the others time out.
+    idle: Vec<Thread>,
+    threads: usize,
+}
+
+impl Pool {
+    pub const fn new(threads_max: usize, idle_timeout: Duration) -> Pool {
+        let state = Mutex::new(State {
+            jobs: VecDeque::new(),
+            idle: Vec::new(),
+            threads: 0,
+        });
+        Pool {
+            threads_max,
+            idle_timeout,
+            state,
+        }
+    }
+
+    /// Runs `job` on one of the threads.
+    ///
+    /// # Errors
+    /// Fails if the pool's first thread cannot be created.
+    pub fn run(&'static self, job: Job) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        let idle = state.idle.pop();
+        if idle.is_none() && state.threads < self.threads_max {
+            match thread::Builder::new()
+                .name("disk".into())
+                .spawn(|| self.work())
+            {
+                Ok(_) => state.threads += 1,
+                Err(error) if state.threads == 0 => return Err(error),
+                Err(_) => {}
+            }
+        }
+        state.jobs.push_back(job);
+        drop(state);
+        if let Some(thread) = idle {
+            thread.unpark();
+        }
+        Ok(())
+    }
+
+    /// Runs a future that may block. It occupies no thread while it is pending.
+    ///
+    /// # Errors
+    /// Same as [`Pool::run`].
+    pub fn spawn(&'static self, future: BoxedFuture) -> io::Result<()> {
+        let phase = Mutex::new(Phase::Running);
+        let task = Arc::new(Task { pool: self, phase });
+        self.run(Box::new(|| task.poll(future)))
+    }
+
+    fn work(&self) {
+        let (me, mut used) = (thread::current(), Instant::now());
+        loop {
+            let mut state = lock(&self.state);
+            state.idle.retain(|it| it.id() != me.id());
+            if let Some(job) = state.jobs.pop_front() {
+                drop(state);
+                // The job's owner notices a panic, because its channel closes.
+                let _ = catch_unwind(AssertUnwindSafe(job));
+                used = Instant::now();
+                continue;
+            }
+            let left = self.idle_timeout.checked_sub(used.elapsed());
+            if left.is_none() && !state.idle.is_empty() {
+                state.threads -= 1;
+                return;
+            }
+            state.idle.push(me.clone());
+            drop(state);
+            left.map_or_else(thread::park, thread::park_timeout);
+        }
+    }
+}
+
+type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+struct Task {
+    pool: &'static Pool,
+    phase: Mutex<Phase>,
+}
+
+enum Phase {
+    Pending(BoxedFuture),
+    Running,
+    /// Woken while it was running.
+    Woken,
+}
+
+impl Task {
+    fn poll(self: Arc<Self>, mut future: BoxedFuture) {
+        let waker = Waker::from(self.clone());
+        let mut context = Context::from_waker(&waker);
+        while future.as_mut().poll(&mut context).is_pending() {
+            let mut phase = lock(&self.phase);
+            if let Phase::Running = std::mem::replace(&mut *phase, Phase::Running) {
+                *phase = Phase::Pending(future);
+                return;
+            }
+        }
+    }
+}
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        let mut phase = lock(&self.phase);
+        if let Phase::Pending(future) = std::mem::replace(&mut *phase, Phase::Woken) {
+            *phase = Phase::Running;
+            drop(phase);
+            // Cannot fail: the pool has had a thread since the task was spawned.
+            let _ = self.pool.run(Box::new(|| self.poll(future)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Barrier, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn blocked_tasks_have_a_thread_each_and_pending_ones_have_none() {
+        const TASKS: usize = 8;
+        const LONG: Duration = Duration::from_secs(60);
+        static POOL: Pool = Pool::new(64, Duration::from_millis(10));
+        static ALL_BLOCK: Barrier = Barrier::new(TASKS);
+        let (done, finished) = mpsc::channel();
+        let tasks = [(); TASKS].map(|()| {
+            let ((wake, mut woken), done) = (tokio::sync::mpsc::unbounded_channel(), done.clone());
+            let task = async move {
+                while woken.recv().await.is_some() {
+                    ALL_BLOCK.wait();
+                    tokio::task::yield_now().await;
+                    done.send(()).unwrap();
+                }
+            };
+            POOL.spawn(Box::pin(task)).unwrap();
+            wake
+        });
+        for _ in 0..2 {
+            tasks.iter().for_each(|task| task.send(()).unwrap());
+            (0..TASKS).for_each(|_| finished.recv_timeout(LONG).unwrap());
+            let began = Instant::now();
+            while lock(&POOL.state).threads != 1 {
+                assert!(began.elapsed() < LONG);
+                thread::sleep(POOL.idle_timeout);
+            }
+        }
+    }
+}
