@@ -10,7 +10,7 @@ pub(crate) mod witness;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft_rt::Instant as _;
 use tokio::sync::mpsc;
@@ -109,10 +109,12 @@ async fn forget_promises(core: Arc<Core>) {
 /// Detects that the log's disk hangs, and that it has recovered.
 async fn watch_disk(core: Arc<Core>) {
     let (mut detector, shard) = (HangDetector::default(), core.config.shard);
+    let probes = &core.server.scrub_counters().probes;
     while !core.stopping.load(Ordering::Relaxed) {
         let began = core.clock.now();
         core.doze(SAMPLE_INTERVAL).await;
-        match detector.poll(core.log.activity(), core.clock.now().since(began)) {
+        let elapsed = core.clock.now().since(began);
+        match detector.poll(core.log.activity(), probes, Instant::now(), elapsed) {
             Some(Finding::ProbeIsDue) => core.log.probe(),
             Some(Finding::Hangs) => tracing::error!(
                 %shard,
@@ -139,6 +141,16 @@ impl Core {
     pub async fn doze(&self, time: Duration) {
         let due = self.clock.now().after(time);
         sleep(time + ticks::until(due, self.config.tick())).await;
+    }
+
+    /// Like [`Core::doze`], but returns `false` as soon as the group stops.
+    pub async fn rest(&self, time: Duration) -> bool {
+        let mut stopped = self.stopped.subscribe();
+        tokio::select! {
+            biased;
+            _ = stopped.wait_for(|stopped| *stopped) => false,
+            () = self.doze(time) => true,
+        }
     }
 }
 

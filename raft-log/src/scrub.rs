@@ -21,6 +21,7 @@ use crate::checksummed::{self, Condition};
 use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
 use crate::group::Core;
+use crate::log::hang::Probes;
 use crate::log::{Extent, IDENTITY_FILE, Identity, Verifier, Watermark};
 use crate::rt::lock;
 use crate::{incarnations, promises, rebuild, secret, skipped};
@@ -55,13 +56,14 @@ pub struct ScrubStats {
     pub damaged_files: u64,
 }
 
-/// The live values of [`ScrubStats`], and the schedule that the groups share.
+/// The live values of [`ScrubStats`], and the schedules of the disk checks that the groups share.
 #[derive(Default)]
 pub struct Counters {
     bytes: AtomicU64,
     passes: AtomicU64,
     damaged_files: AtomicU64,
     next_pass: Mutex<Option<Instant>>,
+    pub(crate) probes: Probes,
 }
 
 impl Counters {
@@ -138,18 +140,6 @@ pub async fn run(core: Arc<Core>) {
 impl Core {
     fn scrubs(&self) -> bool {
         self.tuning.scrub_rate.load(Ordering::Relaxed) > 0 && !self.stopping.load(Ordering::Relaxed)
-    }
-
-    /// Sleeps for `time`. Returns `false` early if the group stops.
-    async fn rest(&self, time: Duration) -> bool {
-        let began = Instant::now();
-        while !self.stopping.load(Ordering::Relaxed) {
-            match time.saturating_sub(began.elapsed()) {
-                Duration::ZERO => return true,
-                left => self.doze(left.min(STOP_POLL)).await,
-            }
-        }
-        false
     }
 
     /// Counts the verified bytes and sleeps to respect the rate limit. Returns whether the pass

@@ -20,6 +20,8 @@ use crate::types::Role;
 
 /// Interval between checks of the log's size, rounded up to the next tick.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The same on a witness that has nothing to compact, until its log changes.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds on the delay before a failed snapshot is retried. Within these bounds, the delay equals
 /// the duration of the failed attempt, because on a disk that is too small each attempt fills it
 /// temporarily.
@@ -49,7 +51,15 @@ pub(super) async fn cut(core: Arc<Core>) {
     let mut taken: Option<Stored> = None;
     let mut giving: Option<JoinHandle<()>> = None;
     let mut damage = None;
+    let mut flushed = core.log.watch_flushed();
     loop {
+        if core.config.role == Role::Witness && !has_witness_work(&core) {
+            tokio::select! {
+                biased;
+                _ = flushed.changed() => {}
+                _ = core.rest(IDLE_CHECK_INTERVAL) => {}
+            }
+        }
         core.doze(LOG_CHECK_INTERVAL).await;
         if core.stopping.load(Ordering::Relaxed) {
             if let Some(giving) = giving {
@@ -377,15 +387,21 @@ async fn compact_data_log(core: &Core) -> Result<(), String> {
     purge(core, upto.min(needed.unwrap_or(upto))).await
 }
 
+fn is_witness_log_long(core: &Core) -> bool {
+    core.log.bytes() > core.config.segment_bytes * WITNESS_SEGMENTS
+}
+
+fn has_witness_work(core: &Core) -> bool {
+    is_witness_log_long(core) || core.snapshots.current().is_some_and(|it| it.file.is_some())
+}
+
 /// Compacts a witness's log up to the entries that every data voter has, or up to the snapshot
 /// received from a data node.
 ///
 /// Once every data voter has the entries that this snapshot covers, its file is removed even if the
 /// log is small. Other shards may need the space, and this shard may see few further writes.
 async fn compact_witness_log(core: &Core) -> Result<(), String> {
-    let is_long = core.log.bytes() > core.config.segment_bytes * WITNESS_SEGMENTS;
-    let has_file = |stored: Stored| stored.file.is_some();
-    if !is_long && !core.snapshots.current().is_some_and(has_file) {
+    if !has_witness_work(core) {
         return Ok(());
     }
     let Some(applied) = core.applied.last() else {
@@ -443,7 +459,7 @@ async fn compact_witness_log(core: &Core) -> Result<(), String> {
     }
     match core.snapshots.current() {
         // Keep a small log: a data node catches up faster from it than from a snapshot.
-        Some(stored) if is_long => purge(core, stored.index()).await,
+        Some(stored) if is_witness_log_long(core) => purge(core, stored.index()).await,
         _ => Ok(()),
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use holdfast_ids::MemberId;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::POLL;
 use super::leadership::leader_term;
@@ -61,11 +61,11 @@ pub(super) async fn witness(core: Arc<Core>) {
         if seen_behind {
             sleep(third).await;
         } else {
-            let _ = timeout(
-                core.config.election_max * 4,
-                core.lagging.behind_seen.notified(),
-            )
-            .await;
+            tokio::select! {
+                biased;
+                () = core.lagging.behind_seen.notified() => {}
+                () = core.doze(core.config.election_max * 4) => {}
+            }
         }
     }
 }

@@ -6,9 +6,13 @@
 //! - Each operation is timed separately, so a long queue on a slow disk is not a hang.
 //! - Time counts only while the sampling task runs, so a stopped process is not a hang.
 //! - A hang ends only after a period of prompt operations, so a marginal disk does not flap.
+//! - The idle logs of a witness take turns to probe their disk, until one of them finds it slow.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use crate::rt::lock;
 
 /// The interval between samples. A longer gap counts as twice this.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -17,7 +21,7 @@ pub const HANG: Duration = Duration::from_secs(8);
 /// The hang ends once no operation has taken longer than `PROMPT` for `CALM`.
 const PROMPT: Duration = Duration::from_secs(2);
 const CALM: Duration = Duration::from_secs(3);
-/// An idle log is probed at this interval.
+/// An idle disk is probed at this interval.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 // Otherwise a hang could end before a slow operation is recognized as slow.
@@ -60,8 +64,28 @@ pub enum Finding {
     Recovered,
 }
 
+/// The schedule of probes that the logs of a process share.
+#[derive(Default)]
+pub struct Probes {
+    next_turn: Mutex<Option<Instant>>,
+    /// Increases with each sample that finds an operation to have become slow.
+    alarms: AtomicU64,
+}
+
+impl Probes {
+    fn reserve_turn(&self, now: Instant) -> Instant {
+        let mut next = lock(&self.next_turn);
+        let turn = next.map_or(now, |at| at.max(now));
+        *next = Some(turn + PROBE_INTERVAL);
+        turn
+    }
+}
+
 #[derive(Default)]
 pub struct HangDetector {
+    /// The value of `count` after the last probe, and that of [`Probes::alarms`] before it.
+    probed: (u64, u64),
+    turn: Option<Instant>,
     count: u64,
     /// How long `count` has been unchanged.
     unchanged: Duration,
@@ -71,7 +95,13 @@ pub struct HangDetector {
 
 impl HangDetector {
     /// Takes a sample, `elapsed` after the previous one, and updates [`Activity::is_hung`].
-    pub fn poll(&mut self, activity: &Activity, elapsed: Duration) -> Option<Finding> {
+    pub fn poll(
+        &mut self,
+        activity: &Activity,
+        probes: &Probes,
+        now: Instant,
+        elapsed: Duration,
+    ) -> Option<Finding> {
         let (count, elapsed) = (activity.count(), elapsed.min(SAMPLE_INTERVAL * 2));
         self.unchanged = match std::mem::replace(&mut self.count, count) == count {
             true => self.unchanged + elapsed,
@@ -82,6 +112,9 @@ impl HangDetector {
             true => Duration::ZERO,
             false => self.calm + elapsed,
         };
+        if is_busy && (PROMPT..PROMPT + elapsed).contains(&self.unchanged) {
+            probes.alarms.fetch_add(1, Ordering::Relaxed);
+        }
         let is_hung = match was_hung {
             true => is_busy && !self.unchanged.is_zero() || self.calm <= CALM,
             false => is_busy && self.unchanged >= HANG,
@@ -91,8 +124,26 @@ impl HangDetector {
             (false, true) => Some(Finding::Hangs),
             (true, false) => Some(Finding::Recovered),
             _ if is_busy => None,
-            _ => (is_hung || self.unchanged >= PROBE_INTERVAL).then_some(Finding::ProbeIsDue),
+            _ => (is_hung || self.poll_probe(probes, now)).then_some(Finding::ProbeIsDue),
         }
+    }
+
+    /// Returns whether to probe an idle log. The first probe after a write needs no turn, because
+    /// it also makes the watermark durable.
+    fn poll_probe(&mut self, probes: &Probes, now: Instant) -> bool {
+        if self.unchanged < PROBE_INTERVAL {
+            return false;
+        }
+        let alarms = probes.alarms.load(Ordering::Relaxed);
+        if self.probed == (self.count, alarms) {
+            if now < *self.turn.get_or_insert_with(|| probes.reserve_turn(now)) {
+                return false;
+            }
+            self.turn = None;
+        }
+        // The probe's operation begins and ends.
+        self.probed = (self.count + 2, alarms);
+        true
     }
 }
 
@@ -106,7 +157,9 @@ mod tests {
     fn changes(is_loaded: bool, takes: impl Fn(u64) -> u64) -> Vec<(Finding, u64)> {
         let (activity, mut detector) = (Activity::default(), HangDetector::default());
         let (mut ends, mut changes) = (None, Vec::new());
+        let (probes, start) = (Probes::default(), Instant::now());
         for sample in 0..240 {
+            let now = start + SAMPLE_INTERVAL * sample as u32;
             if ends.take_if(|ends| *ends <= sample).is_some() && !is_loaded {
                 activity.end();
             }
@@ -115,7 +168,7 @@ mod tests {
                 activity.begin();
                 ends = Some(sample + 2 * takes(sample / 2));
             }
-            match detector.poll(&activity, SAMPLE_INTERVAL) {
+            match detector.poll(&activity, &probes, now, SAMPLE_INTERVAL) {
                 Some(Finding::ProbeIsDue) => is_wanted = true,
                 change => changes.extend(change.map(|it| (it, sample / 2))),
             }
@@ -148,7 +201,30 @@ mod tests {
         let (activity, mut detector) = (Activity::default(), HangDetector::default());
         activity.begin();
         for elapsed in [SAMPLE_INTERVAL, HANG * 100, SAMPLE_INTERVAL] {
-            assert_eq!(detector.poll(&activity, elapsed), None);
+            let found = detector.poll(&activity, &Probes::default(), Instant::now(), elapsed);
+            assert_eq!(found, None);
+        }
+    }
+
+    #[test]
+    fn idle_logs_take_turns_to_probe_and_all_notice_a_hang() {
+        let (probes, start) = (Probes::default(), Instant::now());
+        let mut logs: [(Activity, HangDetector); 20] = Default::default();
+        // The disk hangs after 80 seconds, for 16 seconds.
+        for sample in 1..=192 {
+            let now = start + SAMPLE_INTERVAL * sample;
+            for (activity, detector) in &mut logs {
+                let found = detector.poll(activity, &probes, now, SAMPLE_INTERVAL);
+                if found == Some(Finding::ProbeIsDue) {
+                    activity.begin();
+                    if sample <= 160 {
+                        activity.end();
+                    }
+                }
+            }
+        }
+        for (activity, _) in &logs {
+            assert_eq!((activity.count() / 2, activity.is_hung()), (1, true));
         }
     }
 }
