@@ -119,6 +119,11 @@ impl Stored {
         })
     }
 
+    /// Returns the size of the file, or 0 without one.
+    pub fn bytes(&self) -> u64 {
+        self.file.as_ref().map_or(0, |file| file.len)
+    }
+
     pub fn index(&self) -> u64 {
         self.meta.last_log_id.map_or(0, |id| id.index)
     }

@@ -1,22 +1,23 @@
 //! Takes snapshots, sends them to witnesses, and purges the log.
 
+mod peers;
+mod witnesses;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast_ids::{MemberId, NodeId};
 use tokio::task::JoinHandle;
 
-use super::leadership::leader_term;
 use crate::app::Written;
 use crate::group::Core;
 use crate::injected_bugs::injected;
 use crate::log::SALTED;
-use crate::net::{self, Callee};
-use crate::raft::{SnapshotMeta, Vote, vote_to_wire};
+use crate::raft::SnapshotMeta;
 use crate::rt;
-use crate::snapshots::{Stored, header_of};
+use crate::snapshots::Stored;
 use crate::types::Role;
+use witnesses::send_to_witnesses;
 
 /// Interval between checks of the log's size, rounded up to the next tick.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -259,72 +260,6 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
     core.applied.forget_before(stored.index());
     tracing::info!(shard = %core.config.shard, index = stored.index(), "snapshot taken");
     Ok(stored)
-}
-
-/// Sends the snapshot to the witnesses, so that they can compact their logs. Without a snapshot, a
-/// witness must keep every entry that an absent data voter lacks.
-async fn send_to_witnesses(core: &Core, stored: &Stored) {
-    let metrics = core.metrics();
-    if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
-        return;
-    }
-    let membership = metrics.membership_config.membership();
-    let mut given = Vec::new();
-    for (node, member) in membership.nodes() {
-        if member.role == Role::Witness {
-            given.push(send_to_witness(
-                core,
-                stored,
-                metrics.vote,
-                *node,
-                member.name,
-            ));
-        }
-    }
-    // Send concurrently: a transfer over a slow network takes hours and must not delay the other
-    // witnesses.
-    tokio::select! {
-        biased;
-        _ = futures_util::future::join_all(given) => {}
-        () = until_needless(core, stored) => {}
-    }
-}
-
-/// Sends a snapshot to one witness, which stores it without installing it.
-async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, node: MemberId, name: NodeId) {
-    let callee = Callee {
-        name,
-        id: Some(node),
-    };
-    let Ok(client) = core.context.client(callee) else {
-        return;
-    };
-    let mut header = header_of(&stored.meta);
-    header.route = Some(core.context.route(Some(&node)));
-    header.vote = Some(vote_to_wire(&vote));
-    header.keep_only = true;
-    let disk = core.snapshots.disk().clone();
-    if let Err(e) = net::send_snapshot(disk, client, header, stored.clone()).await {
-        tracing::warn!(witness = %name, "the witness did not accept the snapshot: {e}");
-    }
-}
-
-/// Returns whether the witnesses no longer need this snapshot: every data voter has the entries
-/// that it covers, or another data node is leader and will send its own. A witness may not have
-/// space for both.
-fn is_needless(core: &Core, stored: &Stored) -> bool {
-    let metrics = core.metrics();
-    let members = metrics.membership_config.membership();
-    let other = metrics.current_leader.filter(|it| *it != core.config.me);
-    let other = other.and_then(|leader| members.get_node(&leader));
-    other.is_some_and(|leader| leader.role == Role::Data)
-        || core.context.all_data_matched.load(Ordering::Relaxed) > stored.index()
-}
-
-async fn until_needless(core: &Core, stored: &Stored) {
-    while !is_needless(core, stored) {
-        core.doze(LOG_CHECK_INTERVAL).await;
-    }
 }
 
 /// Asks openraft to purge the log up to `index`, capped at the latest snapshot that openraft knows

@@ -23,6 +23,14 @@ pub struct Run {
     pub end: u64,
     /// Whether the run must not be extended.
     closed: bool,
+    /// The total size of the earlier runs, including purged ones.
+    before: u64,
+}
+
+impl Run {
+    fn total(&self) -> u64 {
+        self.before + (self.end - self.start)
+    }
 }
 
 /// The runs of the log, which cover a contiguous range of entry indexes.
@@ -53,6 +61,7 @@ impl Index {
             start,
             end,
             closed: false,
+            before: self.runs.back().map_or(0, Run::total),
         });
     }
 
@@ -104,14 +113,21 @@ impl Index {
     /// Returns the index up to which to purge so that about `bytes` of the entries up to `upto`
     /// remain. Returns `None` if those entries are no larger than `bytes`.
     pub fn purge_point_retaining(&self, upto: u64, bytes: u64) -> Option<u64> {
-        let mut sum = 0;
-        for run in self.runs.iter().rev().skip_while(|run| run.first > upto) {
-            sum += run.end - run.start;
-            if sum > bytes {
-                return Some(run.last.min(upto));
-            }
-        }
-        None
+        let count = self.runs.partition_point(|run| run.first <= upto);
+        let excess = self
+            .runs
+            .get(count.checked_sub(1)?)?
+            .total()
+            .checked_sub(bytes)?;
+        let purged = self.runs.partition_point(|run| run.before < excess);
+        Some(self.runs.get(purged.checked_sub(1)?)?.last.min(upto))
+    }
+
+    /// Returns the approximate size of the entries after `index`.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let first = self.runs.partition_point(|run| run.last <= index);
+        let ends = self.runs.get(first).zip(self.runs.back());
+        ends.map_or(0, |(first, last)| last.total() - first.before)
     }
 }
 
@@ -164,5 +180,8 @@ mod tests {
         assert_eq!(index.purge_point_retaining(9, 2500), Some(7));
         assert_eq!(index.purge_point_retaining(5, 2500), Some(3));
         assert_eq!(index.purge_point_retaining(9, 10_000), None);
+        index.purge_upto(2);
+        assert_eq!(index.purge_point_retaining(9, 7000), None);
+        assert_eq!([0, 5, 9].map(|it| index.bytes_after(it)), [7000, 4000, 0]);
     }
 }

@@ -1,6 +1,7 @@
 //! The log store. Appended entries are readable immediately, and become durable when the writer has
 //! flushed them. `storage` implements openraft's traits on top of it.
 
+mod space;
 mod storage;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -483,22 +484,6 @@ impl LogStore {
         let mem = self.shared.lock();
         let committed = mem.total_at(mem.state.committed.min(mem.state.last));
         committed.saturating_sub(mem.total_at(mem.durable))
-    }
-
-    /// Returns the total size of all segments in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.shared
-            .lock()
-            .segments
-            .values()
-            .map(|segment| segment.len)
-            .sum()
-    }
-
-    /// Returns the index up to which to purge so that about `bytes` of the durable entries up to
-    /// `upto` remain.
-    pub fn purge_point_retaining(&self, upto: u64, bytes: u64) -> Option<u64> {
-        self.shared.lock().index.purge_point_retaining(upto, bytes)
     }
 
     /// Sets whether flush notifications to openraft are deferred until another member responds.

@@ -238,6 +238,22 @@ impl RaftService for Service {
         ))))
     }
 
+    async fn plan_snapshot(
+        &self,
+        request: Request<wire::Route>,
+    ) -> Result<Response<wire::SnapshotAdvice>, Status> {
+        let (core, _) = self
+            .member(shard_of(&request), Some(request.get_ref()))
+            .await?;
+        let groups = self.shared.groups().len().max(1) as u64;
+        let covered = core.snapshots.current().map_or(0, |it| it.index());
+        Ok(Response::new(wire::SnapshotAdvice {
+            has_turn: false,
+            log_bytes: core.log.bytes_after(covered),
+            free_bytes: core.log.free_bytes().await / groups,
+        }))
+    }
+
     async fn which_start(
         &self,
         request: Request<wire::Route>,

@@ -120,6 +120,8 @@ pub struct DiskCore {
     fuse: Option<u64>,
     dead: bool,
     keeps_order: bool,
+    /// The size from which free space is reported, if it is. Only [`Faults`] make writes fail.
+    pub nominal_bytes: Option<u64>,
     faults: Faults,
     stats: DiskStats,
 }
@@ -154,6 +156,7 @@ impl DiskCore {
             fuse: None,
             dead: false,
             keeps_order: false,
+            nominal_bytes: None,
             faults: Faults::default(),
             stats: DiskStats::default(),
         }
@@ -191,6 +194,12 @@ impl DiskCore {
             .filter_map(|i| self.contents.get(i))
             .map(|c| c.current.len() as u64)
             .sum()
+    }
+
+    /// Returns the free space, if this disk reports it.
+    pub fn room(&self) -> Option<u64> {
+        let size = self.faults.capacity_bytes.unwrap_or(self.nominal_bytes?);
+        Some(size.saturating_sub(self.used_bytes()))
     }
 
     fn writable(&self) -> io::Result<()> {

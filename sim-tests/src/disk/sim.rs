@@ -197,6 +197,10 @@ impl DiskFile for SimFile {
         self.op(Kind::Change, move |core| core.extend(self.inode, end))
     }
 
+    fn room(&self) -> DiskFuture<'_, Option<u64>> {
+        Box::pin(std::future::ready(Ok(self.disk.core().room())))
+    }
+
     fn sync(&self) -> DiskFuture<'_, ()> {
         // A sync covers the writes made before it starts, and makes them durable when it completes.
         let mark = self.disk.core().mark(self.inode);

@@ -176,6 +176,8 @@ impl World {
         for index in 0..plan.machines() {
             let ip = Ipv4Addr::new(10, 0, 0, index as u8 + 1);
             let disk = SimDisk::new(root.derive("disk", index as u64));
+            let reports_room = root.derive("room", index as u64).chance(0.5);
+            disk.core().nominal_bytes = reports_room.then_some(1 << 40);
             disk.core().set_faults(Faults {
                 sync_us: plan.sync_us,
                 io_error: plan.stress.first_io_error,

@@ -1,6 +1,7 @@
 //! Integration tests of groups that run on tokio over loopback.
 
 mod damage;
+mod disk_load;
 mod elections;
 mod health;
 mod leases;

@@ -246,7 +246,7 @@ fn the_witness_keeps_a_snapshot_for_a_data_node_that_stays_away() {
 
 /// Waits until leader `a` has accepted the witness's current process as genuine. Until then, a
 /// voting witness rejects all snapshots, and the leader does not resend a rejected one.
-async fn until_recognised(a: &Node, witness: u8) {
+pub async fn until_recognised(a: &Node, witness: u8) {
     until("the witness has shown itself", LONG, || {
         let members = a.group.status().members;
         members

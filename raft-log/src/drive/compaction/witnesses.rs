@@ -1,0 +1,74 @@
+//! Decides which snapshots the witnesses get while a data voter is absent, and sends them.
+
+use std::sync::atomic::Ordering;
+
+use holdfast_proto::raft::SnapshotAdvice;
+
+use super::LOG_CHECK_INTERVAL;
+use super::peers::Peer;
+use crate::drive::leadership::leader_term;
+use crate::group::Core;
+use crate::net;
+use crate::raft::{Vote, vote_to_wire};
+use crate::snapshots::{Stored, header_of};
+use crate::types::Role;
+
+/// Returns whether a witness must get a snapshot while it still has space for one, and for the
+/// entries that are logged until it has arrived.
+fn is_short_of_space(witness: &SnapshotAdvice, stored: &Stored) -> bool {
+    witness.free_bytes <= stored.bytes() + stored.bytes() / 2
+}
+
+/// Sends the snapshot to the witnesses, so that they can compact their logs. Without a snapshot, a
+/// witness must keep every entry that an absent data voter lacks.
+pub async fn send_to_witnesses(core: &Core, stored: &Stored) {
+    let metrics = core.metrics();
+    if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
+        return;
+    }
+    let witnesses = Peer::all(core, Role::Witness).into_iter();
+    let given = witnesses.map(|it| send_to_witness(core, stored, metrics.vote, it));
+    // Send concurrently: a transfer over a slow network takes hours and must not delay the other
+    // witnesses.
+    tokio::select! {
+        biased;
+        _ = futures_util::future::join_all(given) => {}
+        () = until_needless(core, stored) => {}
+    }
+}
+
+/// Sends a snapshot to one witness, which stores it without installing it.
+async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, mut witness: Peer) {
+    let advice = witness.ask(core).await;
+    // A transfer pays only if the snapshot is smaller than the log that it replaces.
+    if advice.log_bytes < stored.bytes() && !is_short_of_space(&advice, stored) {
+        return;
+    }
+    let Peer { id, name, client } = witness;
+    let mut header = header_of(&stored.meta);
+    header.route = Some(core.context.route(Some(&id)));
+    header.vote = Some(vote_to_wire(&vote));
+    header.keep_only = true;
+    let disk = core.snapshots.disk().clone();
+    if let Err(e) = net::send_snapshot(disk, client, header, stored.clone()).await {
+        tracing::warn!(witness = %name, "the witness did not accept the snapshot: {e}");
+    }
+}
+
+/// Returns whether the witnesses no longer need this snapshot: every data voter has the entries
+/// that it covers, or another data node is leader and will send its own. A witness may not have
+/// space for both.
+fn is_needless(core: &Core, stored: &Stored) -> bool {
+    let metrics = core.metrics();
+    let members = metrics.membership_config.membership();
+    let other = metrics.current_leader.filter(|it| *it != core.config.me);
+    let other = other.and_then(|leader| members.get_node(&leader));
+    other.is_some_and(|leader| leader.role == Role::Data)
+        || core.context.all_data_matched.load(Ordering::Relaxed) > stored.index()
+}
+
+async fn until_needless(core: &Core, stored: &Stored) {
+    while !is_needless(core, stored) {
+        core.doze(LOG_CHECK_INTERVAL).await;
+    }
+}

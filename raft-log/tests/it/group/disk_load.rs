@@ -1,0 +1,76 @@
+//! Tests of when snapshots are written and sent.
+
+use std::time::Duration;
+
+use holdfast_raft_log::Role;
+use holdfast_raft_log::disk::MemDisk;
+
+use super::snapshots::until_recognised;
+use crate::common::cluster::*;
+use crate::common::*;
+
+const DATA_BYTES: usize = 1 << 20;
+
+fn covered(node: &Node) -> Option<u64> {
+    node.group.latest_snapshot().map(|it| it.last.index)
+}
+
+async fn take_snapshot(node: &Node) {
+    let applied = node.group.status().applied;
+    node.group.request_snapshot_covering(applied.unwrap());
+    until("a snapshot", LONG, || covered(node) >= applied).await;
+}
+
+/// Lets several compaction checks run.
+async fn pause() {
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+/// Returns a leader with a snapshot of `DATA_BYTES`, its witness, and the witness's disk. Both have
+/// ample space, and the replica is down.
+async fn without_replica(cluster: &Cluster) -> (Node, Node, MemDisk) {
+    let disk = MemDisk::new();
+    for disk in [&disk, &cluster.disk] {
+        disk.set_capacity(Some(1 << 30));
+    }
+    let a = cluster.one().await;
+    let b = cluster.join(1, Role::Data).await;
+    let witness = cluster
+        .start_on(&disk, 2, Role::Witness, id(2))
+        .await
+        .unwrap();
+    witness.group.join(&[name(0)]).await.unwrap();
+    until_recognised(&a, 2).await;
+    a.write_many(1, DATA_BYTES).await;
+    let applied = a.group.status().applied;
+    until("the witness compacts", LONG, || {
+        witness.group.status().purged >= applied
+    })
+    .await;
+    take_snapshot(&a).await;
+    b.stop().await;
+    (a, witness, disk)
+}
+
+fn small_segments() -> Cluster {
+    Cluster::new(|config| {
+        steady(config);
+        config.segment_bytes = 16 << 10;
+    })
+}
+
+#[test]
+fn a_witness_with_space_gets_only_a_snapshot_that_is_smaller_than_its_log() {
+    run(async {
+        let cluster = small_segments();
+        let (a, witness, _) = without_replica(&cluster).await;
+        a.write_many(1, DATA_BYTES / 4).await;
+        take_snapshot(&a).await;
+        pause().await;
+        assert_eq!(covered(&witness), None);
+        a.list.lock().unwrap().items.clear();
+        assert!(a.write("little").await);
+        take_snapshot(&a).await;
+        until("the witness has it", LONG, || covered(&witness).is_some()).await;
+    });
+}
