@@ -1,7 +1,6 @@
 //! Keeps entries and snapshots that Raft no longer needs, for readers of the log.
 //!
-//! Retention is best effort. It never extends the log beyond [`RETAINED`] times its target size,
-//! and it ends when the disk is nearly full.
+//! Retention is best effort. It has a size limit, and ends when the disk is nearly full.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,9 +8,6 @@ use std::sync::Arc;
 use crate::disk::OpenMode;
 use crate::group::Core;
 use crate::snapshots::Stored;
-
-/// The limit on the retained log, as a multiple of its target size.
-const RETAINED: u64 = 4;
 
 /// What the application wants to keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,8 +35,8 @@ fn undo_bases(snapshots: &[u64], undoable: &[u64], floor: u64) -> Vec<u64> {
 
 impl Core {
     /// Updates which snapshots are kept, and returns the index after which the log must be kept.
-    /// `target_bytes` is the log's target size.
-    pub async fn retain(&self, target_bytes: u64) -> Option<u64> {
+    /// `target_bytes` is the log's target size, and `bytes_max` the most that may be retained.
+    pub async fn retain(&self, target_bytes: u64, bytes_max: u64) -> Option<u64> {
         let source = self.retention_source.as_ref()?;
         let is_tight = self.is_disk_tight().await;
         let wanted = source(is_tight).await;
@@ -48,7 +44,6 @@ impl Core {
             self.snapshots.keep(&[]).await;
             return None;
         }
-        let bytes_max = target_bytes.saturating_mul(RETAINED);
         let limit = self.log.purge_point_retaining(u64::MAX, bytes_max);
         let floor = limit.max(self.log.purged().map(|id| id.index)).unwrap_or(0);
         let Some(wanted) = wanted else {

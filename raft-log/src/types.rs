@@ -193,8 +193,8 @@ pub struct GroupConfig {
     pub absence_max: Duration,
     /// A new segment is started once the current one reaches this size.
     pub segment_bytes: u64,
-    /// A snapshot is taken and the log compacted when the log exceeds both this size and an eighth
-    /// of the last snapshot's size.
+    /// A snapshot is taken and the log compacted when the log exceeds both this size and half of
+    /// the last snapshot's size, or as little as an eighth if disk space is short.
     pub log_bytes_max: u64,
     /// Bytes of log retained before a snapshot, for slightly lagging followers. At most half of
     /// `log_bytes_max`.

@@ -1,5 +1,6 @@
 //! Takes snapshots, sends them to witnesses, and purges the log.
 
+mod limits;
 mod peers;
 mod witnesses;
 
@@ -17,7 +18,8 @@ use crate::raft::SnapshotMeta;
 use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
-use witnesses::send_to_witnesses;
+use limits::{Limits, NEEDED, RETAINED, SLOW_MEMBER, Space};
+use witnesses::{WitnessSpace, send_to_witnesses};
 
 /// Interval between checks of the log's size, rounded up to the next tick.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,18 +30,6 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// temporarily.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 const SNAPSHOT_RETRY_MAX: Duration = Duration::from_secs(600);
-/// Limits on how far lagging members can delay compaction, as multiples of the log's target size.
-///
-/// A member that is receiving a snapshot will need the entries after it. These are kept until the
-/// log exceeds `NEEDED`. Entries that are being sent to a slow member are kept until the log
-/// exceeds `SLOW_MEMBER`.
-const NEEDED: u64 = 5;
-const SLOW_MEMBER: u64 = 6;
-/// The log's target size is at least the size of the last snapshot divided by this. Each snapshot
-/// writes the whole dataset, and many entries arrive while a large one is written, sent and loaded.
-/// With a fixed limit, a large shard would snapshot continuously and its members would never catch
-/// up.
-const SNAPSHOT_SIZE_DIVISOR: u64 = 8;
 /// A witness compacts its log when the log is larger than this many segments.
 const WITNESS_SEGMENTS: u64 = 2;
 
@@ -47,9 +37,8 @@ const WITNESS_SEGMENTS: u64 = 2;
 /// once all members support it.
 pub(super) async fn cut(core: Arc<Core>) {
     let mut not_before = Instant::now();
-    // `taken` is the newest snapshot that has not been sent to the witnesses yet. `giving` is the
-    // task that is sending them an earlier snapshot.
-    let mut taken: Option<Stored> = None;
+    let mut data = DataNode::default();
+    // The task that is sending a snapshot to the witnesses.
     let mut giving: Option<JoinHandle<()>> = None;
     let mut damage = None;
     let mut flushed = core.log.watch_flushed();
@@ -79,32 +68,7 @@ pub(super) async fn cut(core: Arc<Core>) {
         damage = report_damage(&core, damage).await;
         let began = Instant::now();
         let result = match core.config.role {
-            Role::Data => {
-                let wanted = core.compaction.snapshot_wanted.load(Ordering::Relaxed);
-                let current = core.snapshots.current();
-                let covered = current.as_ref().map_or(0, Stored::index);
-                let applied = core.applied.last().map_or(0, |id| id.index);
-                let has_grown = has_grown(&core, current.as_ref(), applied);
-                let damaged = current.is_some_and(|stored| stored.is_damaged());
-                let replaces_segment = core.log.damaged_upto() > Some(covered);
-                let is_awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed) > covered;
-                let is_wanted = wanted || is_awaited || has_grown || replaces_segment;
-                let due = damaged || is_wanted && applied > covered;
-                if due && began >= not_before {
-                    core.compaction
-                        .snapshot_wanted
-                        .store(false, Ordering::Relaxed);
-                    match snapshot(&core).await {
-                        Ok(stored) => {
-                            taken = Some(stored);
-                            compact_data_log(&core).await
-                        }
-                        Err(e) => Err(e),
-                    }
-                } else {
-                    compact_data_log(&core).await
-                }
-            }
+            Role::Data => data.check(&core, began >= not_before).await,
             Role::Witness if began < not_before => Ok(()),
             Role::Witness => compact_witness_log(&core).await,
         };
@@ -116,11 +80,54 @@ pub(super) async fn cut(core: Arc<Core>) {
         }
         // Send in the background: on a slow network this takes hours, and the log keeps growing.
         if giving.as_ref().is_none_or(JoinHandle::is_finished)
-            && let Some(stored) = taken.take()
+            && let Some(stored) = data.taken.take()
         {
             let core = core.clone();
             let give = async move { send_to_witnesses(&core, &stored).await };
             giving = Some(rt::spawn(give));
+        }
+    }
+}
+
+/// What a data node remembers between checks.
+#[derive(Default)]
+struct DataNode {
+    space: Space,
+    witnesses: WitnessSpace,
+    /// The newest snapshot that has not been offered to the witnesses yet.
+    taken: Option<Stored>,
+}
+
+impl DataNode {
+    /// Takes a snapshot if one is due, and compacts the log.
+    async fn check(&mut self, core: &Core, may_snapshot: bool) -> Result<(), String> {
+        self.space.update(core).await;
+        if self.is_due(core).await && may_snapshot {
+            core.compaction
+                .snapshot_wanted
+                .store(false, Ordering::Relaxed);
+            self.taken = Some(snapshot(core, &self.space).await?);
+        }
+        compact_data_log(core, &self.space).await
+    }
+
+    async fn is_due(&mut self, core: &Core) -> bool {
+        let current = core.snapshots.current();
+        let covered = current.as_ref().map_or(0, Stored::index);
+        let applied = core.applied.last().map_or(0, |id| id.index);
+        let is_wanted = core.compaction.cover_wanted.swap(0, Ordering::Relaxed) > covered
+            || core.compaction.snapshot_wanted.load(Ordering::Relaxed)
+            || core.log.damaged_upto() > Some(covered);
+        let limits = self.space.limits(core, current.as_ref());
+        match &current {
+            Some(current) if current.is_damaged() => true,
+            _ if applied <= covered => false,
+            _ if is_wanted => true,
+            _ if !has_grown(core, current.as_ref(), applied, limits) => false,
+            Some(current) if core.log.bytes_after(covered) < limits.extension => {
+                self.witnesses.is_short(core, current, limits).await
+            }
+            _ => true,
         }
     }
 }
@@ -149,13 +156,13 @@ async fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
     Some(damage)
 }
 
-/// Returns whether the log has grown enough for a new snapshot. `current` is the snapshot in use.
+/// Returns whether the log has outgrown its target size. `current` is the snapshot in use.
 ///
 /// The log may be large only because members still need entries from before `current`, possibly for
 /// hours. Another snapshot would not allow any compaction then, so it is deferred until enough new
 /// data has been written since `current`.
-fn has_grown(core: &Core, current: Option<&Stored>, applied: u64) -> bool {
-    let max = target_log_bytes(core, current);
+fn has_grown(core: &Core, current: Option<&Stored>, applied: u64, limits: Limits) -> bool {
+    let max = limits.target;
     if core.log.bytes() <= max {
         return false;
     }
@@ -168,26 +175,16 @@ fn has_grown(core: &Core, current: Option<&Stored>, applied: u64) -> bool {
     is_cut || recent.is_some_and(|from| from >= current.index())
 }
 
-/// Returns the log size above which a new snapshot is due. `current` is the snapshot in use.
-fn target_log_bytes(core: &Core, current: Option<&Stored>) -> u64 {
-    let file = current.and_then(|stored| stored.file.as_ref());
-    let data = file.map_or(0, |file| file.len);
-    let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
-    max.max(data / SNAPSHOT_SIZE_DIVISOR)
-}
-
 /// See [`Core::retain`]. The limit follows the largest snapshot, so that it does not shrink when
 /// the data is deleted.
-async fn retain(core: &Core) -> Option<u64> {
-    let snapshots = core.snapshots.all().into_iter();
-    let target = snapshots
-        .map(|it| target_log_bytes(core, Some(&it)))
-        .max()?;
-    core.retain(target).await
+async fn retain(core: &Core, space: &Space) -> Option<u64> {
+    let largest = core.snapshots.all().into_iter().max_by_key(Stored::bytes);
+    let limits = largest.map(|it| space.limits(core, Some(&it)))?;
+    core.retain(limits.target, limits.bytes(RETAINED)).await
 }
 
 /// Makes the `App` write a snapshot, and adopts it as the current one.
-async fn snapshot(core: &Core) -> Result<Stored, String> {
+async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
     core.snapshots.mend_dir().await.map_err(|e| e.to_string())?;
     let path = core.snapshots.new_path();
     let begin = {
@@ -246,7 +243,7 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
         }
     };
     // This is the last chance to keep the snapshot that is being replaced.
-    retain(core).await;
+    retain(core, space).await;
     let stored = core
         .snapshots
         .adopt(stored)
@@ -289,7 +286,7 @@ fn compaction_limit(core: &Core, stored: &Stored) -> Option<u64> {
     Some(upto.min(stored.index()))
 }
 
-async fn compact_data_log(core: &Core) -> Result<(), String> {
+async fn compact_data_log(core: &Core, space: &Space) -> Result<(), String> {
     let Some(stored) = core.snapshots.current() else {
         return Ok(());
     };
@@ -302,7 +299,9 @@ async fn compact_data_log(core: &Core) -> Result<(), String> {
     let purged = core.log.purged().map(|id| id.index);
     let limit = compaction_limit(core, &stored);
     let retained = match limit > purged || core.snapshots.keeps_any() {
-        true => retain(core).await.filter(|after| Some(*after) < limit),
+        true => retain(core, space)
+            .await
+            .filter(|after| Some(*after) < limit),
         false => None,
     };
     core.compaction
@@ -311,8 +310,8 @@ async fn compact_data_log(core: &Core) -> Result<(), String> {
     let Some(upto) = retained.or(limit) else {
         return Ok(());
     };
-    let usual = target_log_bytes(core, Some(&stored));
-    let is_long = |times| core.log.bytes() > usual.saturating_mul(times);
+    let limits = space.limits(core, Some(&stored));
+    let is_long = |times| core.log.bytes() > limits.bytes(times);
     if is_long(SLOW_MEMBER) && core.log.purged().map(|id| id.index) < Some(upto) {
         // openraft does not purge entries that are being sent to a member, however slow that member
         // is. Interrupt the stream, so that the member gets a snapshot instead.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use holdfast_ids::{MemberId, NodeId};
 use holdfast_proto::raft::SnapshotAdvice;
 use holdfast_proto::raft::raft_service_client::RaftServiceClient;
@@ -44,4 +45,8 @@ impl Peer {
             Ok(Err(_)) | Err(_) => SnapshotAdvice::default(),
         }
     }
+}
+
+pub async fn ask_all(core: &Core, peers: &mut [Peer]) -> Vec<SnapshotAdvice> {
+    join_all(peers.iter_mut().map(|peer| peer.ask(core))).await
 }

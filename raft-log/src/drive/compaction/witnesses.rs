@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use holdfast_proto::raft::SnapshotAdvice;
 
 use super::LOG_CHECK_INTERVAL;
-use super::peers::Peer;
+use super::limits::Limits;
+use super::peers::{Peer, ask_all};
 use crate::drive::leadership::leader_term;
 use crate::group::Core;
 use crate::net;
@@ -13,10 +14,39 @@ use crate::raft::{Vote, vote_to_wire};
 use crate::snapshots::{Stored, header_of};
 use crate::types::Role;
 
+/// How often the witnesses are asked for their space while the log grows by its target size.
+const QUERIES_PER_TARGET: u64 = 4;
+
 /// Returns whether a witness must get a snapshot while it still has space for one, and for the
 /// entries that are logged until it has arrived.
 fn is_short_of_space(witness: &SnapshotAdvice, stored: &Stored) -> bool {
     witness.free_bytes <= stored.bytes() + stored.bytes() / 2
+}
+
+/// Watches the witnesses' disks while the leader extends its interval between snapshots.
+#[derive(Default)]
+pub struct WitnessSpace {
+    /// The last index at which they had enough space.
+    checked: u64,
+}
+
+impl WitnessSpace {
+    /// Returns whether a witness keeps entries for a lagging data voter, and cannot keep many more.
+    pub async fn is_short(&mut self, core: &Core, current: &Stored, limits: Limits) -> bool {
+        let matched = core.context.all_data_matched.load(Ordering::Relaxed);
+        let lags = core.log.bytes_after(matched.saturating_sub(1)) > limits.target / 2;
+        let is_stale = core.log.bytes_after(self.checked) > limits.target / QUERIES_PER_TARGET;
+        if !lags || !is_stale || leader_term(core, &core.metrics()).is_none() {
+            return false;
+        }
+        let last = core.log.last().map_or(0, |id| id.index);
+        let advice = ask_all(core, &mut Peer::all(core, Role::Witness)).await;
+        let is_short = advice.iter().any(|it| is_short_of_space(it, current));
+        if !is_short {
+            self.checked = last;
+        }
+        is_short
+    }
 }
 
 /// Sends the snapshot to the witnesses, so that they can compact their logs. Without a snapshot, a

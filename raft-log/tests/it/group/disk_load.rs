@@ -74,3 +74,24 @@ fn a_witness_with_space_gets_only_a_snapshot_that_is_smaller_than_its_log() {
         until("the witness has it", LONG, || covered(&witness).is_some()).await;
     });
 }
+
+#[test]
+fn a_snapshot_waits_for_half_its_size_of_log_unless_the_witness_cannot() {
+    run(async {
+        let cluster = small_segments();
+        let (a, witness, witness_disk) = without_replica(&cluster).await;
+        a.group.set_log_bytes_max(64 << 10);
+        let first = covered(&a);
+        a.write_many(1, DATA_BYTES / 3).await;
+        pause().await;
+        assert_eq!(covered(&a), first);
+        a.write_many(1, DATA_BYTES / 5).await;
+        until("a regular snapshot", LONG, || covered(&a) > first).await;
+
+        let second = covered(&a);
+        witness_disk.set_capacity(Some(DATA_BYTES as u64 * 29 / 10));
+        a.write_many(1, DATA_BYTES / 4).await;
+        until("an early snapshot", LONG, || covered(&a) > second).await;
+        until("the witness has one", LONG, || covered(&witness).is_some()).await;
+    });
+}

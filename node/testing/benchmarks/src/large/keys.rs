@@ -106,7 +106,7 @@ fn load(cluster: &mut Cluster, node: NodeRef, name: &str) -> Duration {
 
 /// Makes the replica take a snapshot that covers all writes, and returns the replica.
 ///
-/// No command requests a snapshot. One is due when the log exceeds both its limit and an eighth of
+/// No command requests a snapshot. One is due when the log exceeds both its limit and half of
 /// the data, so this pads the log and then lowers the limit. It has to try again if a snapshot
 /// starts for another reason during the padding.
 fn take_snapshot(server: &Server) -> NodeRef {
@@ -117,7 +117,7 @@ fn take_snapshot(server: &Server) -> NodeRef {
             .ok(&format!("CONFIG SET raft-log-max-bytes {size}"))
     };
     let padding = text(2, MIB as usize);
-    let writes = 2 + server.figure(replica, "used_memory").expect("a size") / 7 / MIB;
+    let writes = 2 + server.figure(replica, "used_memory").expect("a size") * 4 / 7 / MIB;
     wait("a fresh snapshot", || {
         set_limit(replica, "64gb");
         server.send(primary, 0..writes, 4, |out, _| {
