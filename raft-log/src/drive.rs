@@ -28,6 +28,7 @@ use crate::rt;
 use crate::scrub;
 use crate::ticks::{self, Cadence};
 use crate::types::Role;
+pub use compaction::Turn;
 use compaction::cut;
 pub use leadership::is_alone;
 use leadership::{confirm, leader_term, leadership};

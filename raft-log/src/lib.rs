@@ -49,7 +49,7 @@
 //!
 //! ## Snapshots
 //!
-//! Each data node takes a snapshot independently, when its log exceeds `log_bytes_max` or after
+//! Each data node takes its own snapshots, in turn, when its log exceeds `log_bytes_max` or after
 //! [`Group::request_snapshot`]. See [`App::begin_snapshot`].
 //!
 //! # Modules

@@ -21,6 +21,7 @@ const STATES: &[(&str, &str)] = &[
     ("replaced_voters", "in place of node"),
     ("refused_copies", "an old copy of itself"),
     ("quarantines", "Their keys are quarantined"),
+    ("snapshot_waits", "a snapshot waits for its turn"),
     ("resyncs", "Replacing this node's data"),
 ];
 

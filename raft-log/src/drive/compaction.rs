@@ -2,6 +2,7 @@
 
 mod limits;
 mod peers;
+mod turns;
 mod witnesses;
 
 use std::sync::Arc;
@@ -19,6 +20,8 @@ use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
 use limits::{Limits, NEEDED, RETAINED, SLOW_MEMBER, Space};
+pub use turns::Turn;
+use turns::Wait;
 use witnesses::{WitnessSpace, send_to_witnesses};
 
 /// Interval between checks of the log's size, rounded up to the next tick.
@@ -94,6 +97,7 @@ pub(super) async fn cut(core: Arc<Core>) {
 struct DataNode {
     space: Space,
     witnesses: WitnessSpace,
+    wait: Option<Wait>,
     /// The newest snapshot that has not been offered to the witnesses yet.
     taken: Option<Stored>,
 }
@@ -102,20 +106,39 @@ impl DataNode {
     /// Takes a snapshot if one is due, and compacts the log.
     async fn check(&mut self, core: &Core, may_snapshot: bool) -> Result<(), String> {
         self.space.update(core).await;
-        if self.is_due(core).await && may_snapshot {
-            core.compaction
-                .snapshot_wanted
-                .store(false, Ordering::Relaxed);
-            self.taken = Some(snapshot(core, &self.space).await?);
+        let (wait, now) = (self.wait.take(), Instant::now());
+        let awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed);
+        if may_snapshot && self.is_due(core, awaited).await {
+            let limits = self.space.limits(core, core.snapshots.current().as_ref());
+            let is_first = wait.is_none();
+            let mut wait = wait.unwrap_or_else(|| Wait::begin(core, now));
+            if wait.poll(core, now, limits.wait).await {
+                drop(wait);
+                core.compaction
+                    .snapshot_wanted
+                    .store(false, Ordering::Relaxed);
+                let taken = snapshot(core, &self.space).await;
+                core.compaction.turn.release();
+                self.taken = Some(taken?);
+            } else {
+                if is_first {
+                    tracing::info!(shard = %core.config.shard, "a snapshot waits for its turn");
+                }
+                core.compaction
+                    .cover_wanted
+                    .fetch_max(awaited, Ordering::Relaxed);
+                self.wait = Some(wait);
+            }
         }
         compact_data_log(core, &self.space).await
     }
 
-    async fn is_due(&mut self, core: &Core) -> bool {
+    /// `awaited` is an index that a reader needs a snapshot to cover.
+    async fn is_due(&mut self, core: &Core, awaited: u64) -> bool {
         let current = core.snapshots.current();
         let covered = current.as_ref().map_or(0, Stored::index);
         let applied = core.applied.last().map_or(0, |id| id.index);
-        let is_wanted = core.compaction.cover_wanted.swap(0, Ordering::Relaxed) > covered
+        let is_wanted = awaited > covered
             || core.compaction.snapshot_wanted.load(Ordering::Relaxed)
             || core.log.damaged_upto() > Some(covered);
         let limits = self.space.limits(core, current.as_ref());

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use holdfast_ids::MemberId;
 
 use super::{Core, Metrics};
+use crate::drive::Turn;
 use crate::types::Role;
 
 /// The leader's record of the entries that witnesses may discard because every data voter has them.
@@ -67,6 +68,7 @@ impl Cuts {
 /// Pending snapshot work, and the limit on what witnesses may purge.
 #[derive(Default)]
 pub(crate) struct Compaction {
+    pub turn: Turn,
     pub snapshot_wanted: AtomicBool,
     /// A reader is waiting for a snapshot that covers this index.
     pub cover_wanted: AtomicU64,

@@ -242,13 +242,13 @@ impl RaftService for Service {
         &self,
         request: Request<wire::Route>,
     ) -> Result<Response<wire::SnapshotAdvice>, Status> {
-        let (core, _) = self
+        let (core, from) = self
             .member(shard_of(&request), Some(request.get_ref()))
             .await?;
         let groups = self.shared.groups().len().max(1) as u64;
         let covered = core.snapshots.current().map_or(0, |it| it.index());
         Ok(Response::new(wire::SnapshotAdvice {
-            has_turn: false,
+            has_turn: core.compaction.turn.on_asked(from < core.config.me),
             log_bytes: core.log.bytes_after(covered),
             free_bytes: core.log.free_bytes().await / groups,
         }))

@@ -26,6 +26,8 @@ pub struct Limits {
     pub target: u64,
     /// The log grows by at least this much between snapshots.
     pub extension: u64,
+    /// How much the log may grow while a snapshot waits for its turn.
+    pub wait: u64,
 }
 
 impl Limits {
@@ -35,7 +37,12 @@ impl Limits {
         let for_log = space.saturating_sub(snapshot_bytes);
         let spare = for_log.saturating_sub(target.saturating_mul(SLOW_MEMBER));
         let extension = spare.min(snapshot_bytes / AMPLIFICATION);
-        Limits { target, extension }
+        let wait = (spare - extension).clamp(target / 4, target.saturating_mul(2));
+        Limits {
+            target,
+            extension,
+            wait,
+        }
     }
 
     /// Returns the size of the log for a multiple such as [`NEEDED`].

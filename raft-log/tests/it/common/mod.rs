@@ -34,6 +34,8 @@ pub struct List {
     pub is_busy: bool,
     /// While set, loading a snapshot blocks.
     pub is_loading: bool,
+    /// While set, writing a snapshot blocks.
+    pub is_saving: bool,
 }
 
 #[derive(Clone)]
@@ -70,10 +72,11 @@ impl App for ListApp {
 
     async fn begin_snapshot(&mut self, path: PathBuf) -> io::Result<SnapshotTask> {
         let list = self.list.lock().unwrap().clone();
-        let disk = self.disk.clone();
+        let app = self.clone();
         Ok(Box::pin(async move {
             let last = list.last.ok_or_else(|| io::Error::other("empty"))?;
-            let mut file = SnapshotWriter::create(&*disk, &path).await?;
+            let mut file = SnapshotWriter::create(&*app.disk, &path).await?;
+            app.wait_while(|list| list.is_saving).await;
             file.append(Bytes::from(list.items.join("\n"))).await?;
             file.finish(last).await
         }))

@@ -1,6 +1,6 @@
 //! Tests of when snapshots are written and sent.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use holdfast_raft_log::Role;
 use holdfast_raft_log::disk::MemDisk;
@@ -93,5 +93,33 @@ fn a_snapshot_waits_for_half_its_size_of_log_unless_the_witness_cannot() {
         a.write_many(1, DATA_BYTES / 4).await;
         until("an early snapshot", LONG, || covered(&a) > second).await;
         until("the witness has one", LONG, || covered(&witness).is_some()).await;
+    });
+}
+
+#[test]
+fn a_snapshot_waits_for_that_of_another_node_until_the_log_grows() {
+    run(async {
+        let cluster = small_segments();
+        let [a, b, _witness] = cluster.three(Role::Witness).await;
+        until_recognised(&a, 1).await;
+        b.list.lock().unwrap().is_saving = true;
+        b.group.request_snapshot();
+        until("b writes its snapshot", LONG, || {
+            cluster
+                .disk
+                .files()
+                .iter()
+                .any(|it| it.starts_with("/node1/snapshots"))
+        })
+        .await;
+        let began = Instant::now();
+        a.group.request_snapshot_covering(1);
+        pause().await;
+        // If this process was stopped meanwhile, the question may have timed out.
+        assert!(covered(&a).is_none() || began.elapsed() > Duration::from_millis(1100));
+        // This is less than makes a snapshot due, so the request must have been kept.
+        a.group.set_log_bytes_max(DATA_BYTES as u64);
+        a.write_many(1, DATA_BYTES / 2).await;
+        until("a stops waiting", LONG, || covered(&a).is_some()).await;
     });
 }

@@ -1,0 +1,115 @@
+//! Lets the data nodes of a shard take turns to write snapshots, so that the others can form a
+//! quorum whose disks are not busy.
+//!
+//! A node claims the turn, and then asks the other data nodes whether they have it. If two claims
+//! meet, the member with the higher id withdraws. Nothing is granted, so nothing has to expire
+//! after a crash or an election. The wait is limited in time and in log growth.
+
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use super::peers::{Peer, ask_all};
+use crate::group::Core;
+use crate::rt::lock;
+use crate::types::Role;
+
+/// A node waits for `WAIT_BASE`, plus the time that its last snapshot would take at this rate.
+const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
+const WAIT_BASE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    Claimed,
+    Writing,
+}
+
+/// This node's claim to the turn.
+#[derive(Default)]
+pub struct Turn(Mutex<Phase>);
+
+impl Turn {
+    /// Returns whether the member that asks must wait. `precedes` is whether it has the lower id.
+    pub fn on_asked(&self, precedes: bool) -> bool {
+        let mut phase = lock(&self.0);
+        if *phase == Phase::Claimed && precedes {
+            *phase = Phase::Idle;
+        }
+        *phase != Phase::Idle
+    }
+
+    fn claim(&self) {
+        *lock(&self.0) = Phase::Claimed;
+    }
+
+    /// Ends a claim, and returns whether this node now has the turn.
+    fn conclude(&self, is_refused: bool) -> bool {
+        let mut phase = lock(&self.0);
+        let has_won = *phase == Phase::Claimed && !is_refused;
+        *phase = if has_won { Phase::Writing } else { Phase::Idle };
+        has_won
+    }
+
+    pub(super) fn release(&self) {
+        *lock(&self.0) = Phase::Idle;
+    }
+}
+
+/// The wait of a snapshot that is due.
+pub struct Wait {
+    peers: Vec<Peer>,
+    deadline: Instant,
+    /// The last index when the wait began.
+    index: u64,
+}
+
+impl Wait {
+    pub fn begin(core: &Core, now: Instant) -> Wait {
+        let bytes = core.snapshots.current().map_or(0, |it| it.bytes());
+        Wait {
+            peers: Peer::all(core, Role::Data),
+            deadline: now + WAIT_BASE + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND),
+            index: core.log.last().map_or(0, |id| id.index),
+        }
+    }
+
+    /// Tries to take the turn. Always succeeds once the log has grown by `growth_max`, or if the
+    /// snapshot has to free space or replace a damaged file.
+    pub async fn poll(&mut self, core: &Core, now: Instant, growth_max: u64) -> bool {
+        let is_urgent = now >= self.deadline
+            || core.log.bytes_after(self.index) > growth_max
+            || core.log.is_full()
+            || core.damage().is_some();
+        if is_urgent {
+            self.peers.clear();
+        }
+        core.compaction.turn.claim();
+        let advice = ask_all(core, &mut self.peers).await;
+        core.compaction
+            .turn
+            .conclude(advice.iter().any(|it| it.has_turn))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exactly_one_of_two_claims_wins_in_every_interleaving() {
+        for order in (0..64u32).filter(|it| it.count_ones() == 3) {
+            let turns: [Turn; 2] = Default::default();
+            let (mut steps, mut refused, mut winners) = ([0; 2], [false; 2], 0);
+            for node in (0..6).map(|bit| ((order >> bit) & 1) as usize) {
+                match steps[node] {
+                    0 => turns[node].claim(),
+                    1 => refused[node] = turns[1 - node].on_asked(node == 0),
+                    _ => winners += u32::from(turns[node].conclude(refused[node])),
+                }
+                steps[node] += 1;
+            }
+            assert_eq!(winners, 1, "{order:06b}");
+        }
+    }
+}
