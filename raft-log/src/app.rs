@@ -4,14 +4,18 @@ use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use crate::app_calls::CallHandler;
-use crate::disk::{Disk, DiskFile, OpenMode, Taken};
+use crate::disk::{Disk, DiskFile, Job, OpenMode, Taken};
 use crate::fetch::KeySource;
 use crate::retention::RetentionSource;
 use crate::types::{Committed, EntryId, SnapshotInfo};
+
+/// Limits what a sync of the log can queue behind if the file system ignores writeback requests.
+const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 
 /// A background task that writes a snapshot using a [`SnapshotWriter`].
 pub type SnapshotTask = Pin<Box<dyn Future<Output = io::Result<Written>> + Send>>;
@@ -31,6 +35,10 @@ pub struct Written {
 pub struct SnapshotWriter {
     file: Box<dyn DiskFile>,
     taken: Taken,
+    job: Job,
+    is_urgent: bool,
+    is_paced: bool,
+    synced: u64,
     pub(crate) len: u64,
     pub(crate) checksum: u32,
 }
@@ -46,24 +54,52 @@ impl SnapshotWriter {
         Ok(SnapshotWriter {
             file,
             taken: Taken::default(),
+            job: disk.pacer().begin_job(),
+            is_urgent: false,
+            is_paced: false,
+            synced: 0,
             len,
             checksum,
         })
     }
 
-    /// Appends `bytes` to the file.
+    /// Sets whether the following appends omit their pauses.
+    pub fn set_urgent(&mut self, is_urgent: bool) {
+        self.is_urgent = is_urgent;
+    }
+
+    /// Returns whether the last append paused, or would have if it had not been urgent.
+    pub fn is_paced(&self) -> bool {
+        self.is_paced
+    }
+
+    /// Appends `bytes` to the file, at the pace that the disk's [`Pacer`](crate::disk::Pacer) allows.
     ///
     /// # Errors
     /// Returns any disk error.
-    pub async fn append(&mut self, bytes: Bytes) -> io::Result<()> {
-        self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
-        let (at, more) = (self.len, bytes.len());
-        self.len += more as u64;
-        self.file.write_at(at, bytes).await?;
-        match self.taken.add(more) {
-            Some(parts) => self.file.take(parts).await,
-            None => Ok(()),
+    pub async fn append(&mut self, mut bytes: Bytes) -> io::Result<()> {
+        self.is_paced = false;
+        while !bytes.is_empty() {
+            let more = bytes.len().min(self.job.step_left());
+            let piece = bytes.split_to(more);
+            self.checksum = crc32c::crc32c_append(self.checksum, &piece);
+            self.file.write_at(self.len, piece).await?;
+            self.len += more as u64;
+            let (parts, pause) = (self.taken.add(more), self.job.advance(Instant::now(), more));
+            self.is_paced |= pause.is_some();
+            let pause = pause.filter(|_| !self.is_urgent);
+            // A pause relieves the disk only if the step has left the page cache.
+            if pause.is_some() || self.len - self.synced >= UNSYNCED_BYTES_MAX {
+                self.sync().await?;
+                self.synced = self.len;
+            } else if let Some(parts) = parts {
+                self.file.take(parts).await?;
+            }
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
         }
+        Ok(())
     }
 
     /// Fails if the disk has less than `bytes` of free space. Call this before writing any data.
@@ -250,5 +286,31 @@ mod tests {
         disk.sync_dir(dir).await.expect("synced");
         disk.crash(Crash::LoseUnsynced);
         assert_eq!(disk.content(&path).as_deref(), Some(&b"state"[..]));
+    }
+
+    /// `MemDisk` ignores writeback requests.
+    #[tokio::test]
+    async fn snapshot_is_synced_in_small_steps_while_the_log_is_slow() {
+        let (disk, dir) = (MemDisk::new(), Path::new("/group"));
+        disk.create_dir_all(dir).await.expect("created");
+        let file = SnapshotWriter::create(&disk, &dir.join("snapshot")).await;
+        let mut file = file.expect("created");
+        let mut syncs = async |mib: usize, is_urgent| {
+            let before = disk.syncs();
+            file.set_urgent(is_urgent);
+            file.append(vec![0; mib << 20].into())
+                .await
+                .expect("written");
+            disk.syncs() - before
+        };
+        assert_eq!(syncs(8, false).await, 1);
+        // These syncs are in the future, so that they stay recent on a slow machine.
+        let ms = std::time::Duration::from_millis;
+        let later = Instant::now() + ms(600_000);
+        disk.pacer().on_step(later, 0);
+        for took in [ms(1), ms(100)] {
+            disk.pacer().on_sync(later + took, took, 0);
+        }
+        assert_eq!([syncs(2, false).await, syncs(2, true).await], [4, 0]);
     }
 }

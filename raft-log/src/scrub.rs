@@ -40,6 +40,8 @@ const SMALL_FILES: [&str; 7] = [
 const STEP_BYTES: u64 = 256 << 10;
 /// The pause after a pass is at least this multiple of the pass's duration.
 const IDLE_FACTOR: u32 = 9;
+/// While syncs are slow, the scrub pauses this many times as long as other background I/O.
+const PAUSE_FACTOR: u32 = 8;
 /// The groups of a witness together begin at most this many passes per `scrub_pause`.
 const PASSES_PER_PAUSE: u32 = 4;
 /// Interval at which a long pause checks whether the group has stopped.
@@ -142,16 +144,18 @@ impl Core {
         self.tuning.scrub_rate.load(Ordering::Relaxed) > 0 && !self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Counts the verified bytes and sleeps to respect the rate limit. Returns whether the pass
-    /// should continue.
+    /// Counts the verified bytes and sleeps to respect the rate limit and the disk's pace. Returns
+    /// whether the pass should continue.
     async fn throttle(&self, bytes: u64) -> bool {
         let counted = &self.server.scrub_counters().bytes;
         counted.fetch_add(bytes, Ordering::Relaxed);
         let began = Instant::now();
+        let pause = self.context.disk.pacer().on_step(began, bytes);
+        let pause = pause.unwrap_or_default() * PAUSE_FACTOR;
         while self.scrubs() {
             // The rate can change during a long wait.
             let rate = self.tuning.scrub_rate.load(Ordering::Relaxed).max(1);
-            let time = Duration::from_secs_f64(bytes as f64 / rate as f64);
+            let time = Duration::from_secs_f64(bytes as f64 / rate as f64) + pause;
             match time.saturating_sub(began.elapsed()) {
                 Duration::ZERO => return true,
                 left => tokio::time::sleep(left.min(STOP_POLL)).await,

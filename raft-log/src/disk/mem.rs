@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode, Parts};
+use super::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode, Pacer, Parts};
 
 /// How much unsynced data survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +24,7 @@ pub enum Crash {
 /// An in-memory file system. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct MemDisk {
+    pacer: Pacer,
     state: Arc<Mutex<State>>,
 }
 
@@ -438,6 +439,10 @@ impl Drop for MemLock {
 }
 
 impl Disk for MemDisk {
+    fn pacer(&self) -> &Pacer {
+        &self.pacer
+    }
+
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>> {
         let mut state = self.lock_state();
         if state.refuse_opening {

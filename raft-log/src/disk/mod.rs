@@ -29,6 +29,7 @@ use bytes::Bytes;
 use crate::log::FULL_RETRY;
 
 mod mem;
+mod pacer;
 #[cfg(not(madsim))]
 mod reclaim;
 #[cfg(not(madsim))]
@@ -40,6 +41,7 @@ pub(crate) mod threads;
 mod writeback;
 
 pub use mem::{Crash, MemDisk};
+pub use pacer::{Job, Pacer};
 #[cfg(not(madsim))]
 pub use replace::{cannot_replace, copy_access_rights, create_for, replace_now};
 #[cfg(not(madsim))]
@@ -129,6 +131,9 @@ pub trait DiskLock: Send + Sync {}
 
 /// A file system, addressed by ordinary operating system paths.
 pub trait Disk: Send + Sync + 'static {
+    /// Returns the pacer that all background I/O on this disk shares.
+    fn pacer(&self) -> &Pacer;
+
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>>;
 
     /// Renames a file, replacing `to` atomically. Durable after [`Disk::sync_dir`].

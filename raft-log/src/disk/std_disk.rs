@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -13,7 +13,7 @@ use rustix::io::{pwritev, retry_on_intr};
 use super::replace::replace_file;
 use super::threads::{POOL, Pool};
 use super::{
-    DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Parts, with_suffix,
+    DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Pacer, Parts, with_suffix,
     write_back_parts,
 };
 
@@ -284,6 +284,12 @@ fn sync_dir(path: &Path, is_lenient: bool) -> io::Result<()> {
 }
 
 impl Disk for StdDisk {
+    /// A node keeps all its logs and snapshots in one directory.
+    fn pacer(&self) -> &Pacer {
+        static PACER: LazyLock<Pacer> = LazyLock::new(Pacer::default);
+        &PACER
+    }
+
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>> {
         let path = path.to_path_buf();
         run(move || {

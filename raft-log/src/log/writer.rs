@@ -29,7 +29,7 @@
 //!    partially created segment is durably removed before its predecessor is written to again.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use openraft::storage::IOFlushed;
@@ -376,7 +376,10 @@ impl Writer {
         }
         self.shared.stall(None);
         if !injected("ack_before_fsync") {
+            let began = Instant::now();
             file.sync().await?;
+            let now = Instant::now();
+            self.disk.pacer().on_sync(now, now - began, len as u64);
         }
         self.offset += len as u64;
         self.flushed_running = self.running;

@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::batch_sizes::varied;
-use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::disk::{Disk, DiskFile, Job, OpenMode};
 use crate::snapshots::{File, Stored};
 
 /// Maximum number of snapshot bytes per message.
@@ -77,6 +77,7 @@ impl Needed {
 /// The state of an outgoing snapshot stream.
 struct Sending {
     step: Step,
+    job: Job,
     open: Box<dyn DiskFile>,
     /// Prevents the file from being removed.
     file: Arc<File>,
@@ -115,6 +116,9 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
                     return None;
                 }
             };
+            if let Some(pause) = sending.job.advance(Instant::now(), data.len()) {
+                tokio::time::sleep(pause).await;
+            }
             let crc = crc32c::crc32c_append(crc, &data);
             sending.step = Step::Data {
                 offset: offset + data.len() as u64,
@@ -164,6 +168,7 @@ pub fn send_snapshot(
         let step = Step::Header(Box::new(header));
         let sending = Sending {
             step,
+            job: disk.pacer().begin_job(),
             open,
             file,
             sent: sent.clone(),

@@ -3,7 +3,7 @@
 use super::core::{CrashReport, DiskCore, Inode};
 use crate::rng::Rng;
 use bytes::Bytes;
-use holdfast_raft_log::disk::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode};
+use holdfast_raft_log::disk::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode, Pacer};
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ pub struct SimDisk {
 }
 
 struct Shared {
+    pacer: Pacer,
     core: Mutex<DiskCore>,
     /// Notified when an armed crash triggers.
     dead: tokio::sync::Notify,
@@ -25,6 +26,7 @@ impl SimDisk {
     /// Creates an empty disk that uses `rng` to decide faults.
     pub fn new(rng: Rng) -> SimDisk {
         let shared = Shared {
+            pacer: Pacer::default(),
             core: Mutex::new(DiskCore::new(rng)),
             dead: tokio::sync::Notify::new(),
         };
@@ -223,6 +225,10 @@ impl Drop for SimLock {
 }
 
 impl Disk for SimDisk {
+    fn pacer(&self) -> &Pacer {
+        &self.shared.pacer
+    }
+
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>> {
         let disk = self.clone();
         let kind = match mode {

@@ -14,8 +14,8 @@ use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,
-    DropOutdatedState, HashWith, InstallState, IsDiskBehind, NewEngine, ReplayEntries,
-    StepShardSnapshot,
+    DropOutdatedState, HashWith, InstallState, IsDiskBehind, IsSnapshotUrgent, NewEngine,
+    ReplayEntries, StepShardSnapshot,
 };
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::batch_sizes::varied;
@@ -411,7 +411,12 @@ impl Shard {
                 // A step can produce no output, and there may be millions of such steps, so skip
                 // the write.
                 SnapshotStep::Bytes(bytes) if bytes.is_empty() => {}
-                SnapshotStep::Bytes(bytes) => file.append(bytes.into()).await?,
+                SnapshotStep::Bytes(bytes) => {
+                    file.append(bytes.into()).await?;
+                    if file.is_paced() {
+                        file.set_urgent(self.run(IsSnapshotUrgent).await?);
+                    }
+                }
                 SnapshotStep::Waits => tokio::time::sleep(SETTLE_POLL).await,
                 SnapshotStep::Done(bytes, last) => {
                     file.append(bytes.into()).await?;

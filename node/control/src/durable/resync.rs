@@ -215,9 +215,13 @@ pub(super) async fn serve(
     };
     send(head.encode_to_vec()).await?;
     let file = shard.disk.open(&snapshot.path, OpenMode::Read).await?;
+    let mut job = shard.disk.pacer().begin_job();
     for offset in (0..snapshot.len).step_by(CHUNK_BYTES) {
         let len = (snapshot.len - offset).min(CHUNK_BYTES as u64);
         send(file.read_at(offset, len as usize).await?).await?;
+        if let Some(pause) = job.advance(std::time::Instant::now(), len as usize) {
+            sleep(pause).await;
+        }
     }
     Ok(())
 }

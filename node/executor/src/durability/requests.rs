@@ -110,6 +110,9 @@ requests! { ex:
     StepShardSnapshot(group: GroupCell) -> Option<SnapshotStep> {
         Some(super::step_shard_snapshot(super::of_group(ex, &group)?))
     }
+    IsSnapshotUrgent(group: GroupCell) -> Option<bool> {
+        Some(crate::persistence::pressure::is_urgent(&super::of_group(ex, &group)?.core))
+    }
     AbortShardSnapshot(group: GroupCell) -> Option<()> {
         let ex = super::of_group(ex, &group)?;
         ex.snapshot.abort_shard_snapshot(&mut ex.core);

@@ -33,6 +33,11 @@ pub(crate) fn holds_log(core: &Core) -> bool {
         && !core.leads()
 }
 
+/// Returns whether a snapshot must not pause, because writes would soon have to wait for it.
+pub(crate) fn is_urgent(core: &Core) -> bool {
+    core.engine.snapshot_file_bytes() > pending_limit(core) / 4 || holds_all_writes(core)
+}
+
 /// Returns whether even a primary's writes must wait, so that a snapshot fits into memory. They do
 /// not wait for a snapshot that a slow peer holds up.
 pub(crate) fn holds_all_writes(core: &Core) -> bool {
