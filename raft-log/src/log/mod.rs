@@ -10,6 +10,7 @@ pub mod hang;
 mod identity;
 mod index;
 mod offline;
+mod preallocation;
 mod recover;
 mod replay;
 mod salvage;

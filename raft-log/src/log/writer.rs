@@ -36,6 +36,7 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
 use super::format::{self, Record, Salt, SegmentHead, State};
+use super::preallocation::Preallocation;
 use super::recover::{self, Opened, Owner};
 use super::store::Shared;
 use super::watermark::{Watermark, WatermarkFile};
@@ -47,12 +48,6 @@ use crate::rope::Rope;
 
 /// No further commands are added to a batch once it reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// Preallocation step for segment files. A sync is cheaper when the file's blocks are already
-/// allocated, but the sync that follows a preallocation takes longer.
-const RESERVE_BYTES: u64 = 512 << 10;
-/// Largest batch that triggers preallocation. For a larger one, writing its byte range to disk
-/// twice would cost more than it saves.
-const RESERVED_FOR_MAX: usize = 128 << 10;
 /// Retry interval for writes while the disk is full.
 pub const FULL_RETRY: Duration = Duration::from_millis(200);
 
@@ -135,6 +130,7 @@ pub struct Writer {
     offset: u64,
     /// End of the preallocated space in the segment file.
     reserved: u64,
+    preallocation: Preallocation,
     watermark: WatermarkFile,
     closing: Option<oneshot::Sender<()>>,
     _lock: Box<dyn crate::disk::DiskLock>,
@@ -169,6 +165,7 @@ impl Writer {
             salt,
             offset,
             reserved: offset,
+            preallocation: Preallocation::default(),
             watermark: WatermarkFile::default(),
             closing: None,
             _lock: opened.lock,
@@ -351,9 +348,12 @@ impl Writer {
         let mut pieces = buf.into_pieces();
         let file = self.shared.segment_file(self.number)?;
         let end = self.offset + len as u64;
-        if end > self.reserved && len <= RESERVED_FOR_MAX {
+        let planned = Instant::now();
+        if let Some(ahead) = self.preallocation.plan(len)
+            && end > self.reserved
+        {
             // If preallocation fails, the file grows with each write instead.
-            self.reserved = (end + RESERVE_BYTES).min(self.segment_bytes.max(end));
+            self.reserved = (end + ahead).min(self.segment_bytes.max(end));
             let _ = file.reserve(self.reserved).await;
         }
         loop {
@@ -381,6 +381,7 @@ impl Writer {
             let now = Instant::now();
             self.disk.pacer().on_sync(now, now - began, len as u64);
         }
+        self.preallocation.on_synced(planned.elapsed());
         self.offset += len as u64;
         self.flushed_running = self.running;
         self.write_watermark().await;
