@@ -35,7 +35,8 @@ impl Limits {
     fn new(log_bytes_max: u64, snapshot_bytes: u64, space: u64) -> Limits {
         let target = log_bytes_max.max(snapshot_bytes / TARGET_DIVISOR);
         let for_log = space.saturating_sub(snapshot_bytes);
-        let spare = for_log.saturating_sub(target.saturating_mul(SLOW_MEMBER));
+        // Leave half to other files, and to other nodes on this disk.
+        let spare = for_log.saturating_sub(target.saturating_mul(SLOW_MEMBER)) / 2;
         let extension = spare.min(snapshot_bytes / AMPLIFICATION);
         let wait = (spare - extension).clamp(target / 4, target.saturating_mul(2));
         Limits {
@@ -86,7 +87,7 @@ mod tests {
     #[test]
     fn only_space_beyond_the_required_size_extends_the_log() {
         // Two snapshots of 80 and a log of 60 are required.
-        for (disk, extension) in [(100, 0), (220, 0), (230, 10), (260, 40), (9000, 40)] {
+        for (disk, extension) in [(100, 0), (220, 0), (240, 10), (300, 40), (9000, 40)] {
             let limits = Limits::new(1, 80, disk - 80);
             assert_eq!((limits.target, limits.extension), (10, extension));
             assert!(2 * 80 + limits.bytes(SLOW_MEMBER) <= disk.max(220));

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use holdfast_proto::raft::SnapshotAdvice;
 
 use super::LOG_CHECK_INTERVAL;
-use super::limits::Limits;
+use super::limits::{Limits, Space};
 use super::peers::{Peer, ask_all};
 use crate::drive::leadership::leader_term;
 use crate::group::Core;
@@ -19,8 +19,13 @@ const QUERIES_PER_TARGET: u64 = 4;
 
 /// Returns whether a witness must get a snapshot while it still has space for one, and for the
 /// entries that are logged until it has arrived.
-fn is_short_of_space(witness: &SnapshotAdvice, stored: &Stored) -> bool {
-    witness.free_bytes <= stored.bytes() + stored.bytes() / 2
+fn is_short_of_space(core: &Core, witness: &SnapshotAdvice, stored: &Stored) -> bool {
+    // The witness may not be asked again until the log has grown by its target size.
+    let ahead = Space::default().limits(core, Some(stored)).target;
+    // Every entry may add to the data.
+    let next = (stored.bytes() + core.log.bytes_after(stored.index())).saturating_add(ahead);
+    let free = witness.free_bytes.saturating_sub(ahead);
+    free.saturating_sub(core.config.segment_bytes) <= next.saturating_add(next / 2)
 }
 
 /// Watches the witnesses' disks while the leader extends its interval between snapshots.
@@ -41,7 +46,7 @@ impl WitnessSpace {
         }
         let last = core.log.last().map_or(0, |id| id.index);
         let advice = ask_all(core, &mut Peer::all(core, Role::Witness)).await;
-        let is_short = advice.iter().any(|it| is_short_of_space(it, current));
+        let is_short = advice.iter().any(|it| is_short_of_space(core, it, current));
         if !is_short {
             self.checked = last;
         }
@@ -70,8 +75,9 @@ pub async fn send_to_witnesses(core: &Core, stored: &Stored) {
 /// Sends a snapshot to one witness, which stores it without installing it.
 async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, mut witness: Peer) {
     let advice = witness.ask(core).await;
+    let is_short = is_short_of_space(core, &advice, stored);
     // A transfer pays only if the snapshot is smaller than the log that it replaces.
-    if advice.log_bytes < stored.bytes() && !is_short_of_space(&advice, stored) {
+    if advice.log_bytes < stored.bytes() && !is_short {
         return;
     }
     let Peer { id, name, client } = witness;

@@ -31,7 +31,7 @@ async fn pause() {
 async fn without_replica(cluster: &Cluster) -> (Node, Node, MemDisk) {
     let disk = MemDisk::new();
     for disk in [&disk, &cluster.disk] {
-        disk.set_capacity(Some(1 << 30));
+        disk.set_capacity(Some(1 << 40));
     }
     let a = cluster.one().await;
     let b = cluster.join(1, Role::Data).await;
@@ -121,5 +121,18 @@ fn a_snapshot_waits_for_that_of_another_node_until_the_log_grows() {
         a.group.set_log_bytes_max(DATA_BYTES as u64);
         a.write_many(1, DATA_BYTES / 2).await;
         until("a stops waiting", LONG, || covered(&a).is_some()).await;
+    });
+}
+
+#[test]
+fn a_witness_gets_a_snapshot_if_it_may_lack_the_space_for_the_next_one() {
+    run(async {
+        let cluster = small_segments();
+        let (a, witness, witness_disk) = without_replica(&cluster).await;
+        a.group.set_log_bytes_max(2 * DATA_BYTES as u64);
+        witness_disk.set_capacity(Some(4 * DATA_BYTES as u64));
+        assert!(a.write("little").await);
+        take_snapshot(&a).await;
+        until("the witness has it", LONG, || covered(&witness).is_some()).await;
     });
 }
