@@ -28,7 +28,7 @@ const DECAY: Duration = Duration::from_secs(2);
 /// The number of windows over which the usual duration of a sync is averaged.
 const USUAL_WINDOWS: u32 = 8;
 /// A [`Job`] stays this many times as fast as the log. Pauses thus let the log grow by at most a
-/// third of a snapshot while that is written and sent, for which all members have space.
+/// third of a snapshot while that is written and sent.
 const LEAD: u64 = 6;
 
 /// The pace of one disk's background I/O. Clones share it.
@@ -38,6 +38,8 @@ pub struct Pacer(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     logged_bytes: u64,
+    /// Each guard from [`Pacer::hurry`] is a clone.
+    hurries: Arc<()>,
     window_began: Option<Instant>,
     /// The total duration and the number of the window's syncs.
     window: (Duration, u32),
@@ -89,6 +91,11 @@ impl Pacer {
         yields.then(|| state.pause.mul_f64(bytes as f64 / STEP_BYTES as f64))
     }
 
+    /// Lets all jobs omit their pauses until the result is dropped.
+    pub(crate) fn hurry(&self) -> impl Send + use<> {
+        lock(&self.0).hurries.clone()
+    }
+
     pub fn begin_job(&self) -> Job {
         Job {
             pacer: self.clone(),
@@ -121,10 +128,10 @@ impl Job {
         }
         let bytes = std::mem::take(&mut self.step_bytes) as u64;
         self.done_bytes += bytes;
-        let logged = lock(&self.pacer.0).logged_bytes - self.logged_before;
-        self.pacer
-            .on_step(now, bytes)
-            .filter(|_| self.done_bytes / LEAD > logged)
+        let pause = self.pacer.on_step(now, bytes)?;
+        let state = lock(&self.pacer.0);
+        let is_ahead = self.done_bytes / LEAD > state.logged_bytes - self.logged_before;
+        (is_ahead && Arc::strong_count(&state.hurries) == 1).then_some(pause)
     }
 }
 
@@ -151,6 +158,8 @@ mod tests {
                 pause = job.advance(now, STEP_BYTES);
             }
             assert_eq!(pause, expected, "{what}");
+            let _hurry = pacer.hurry();
+            assert_eq!(job.advance(now, STEP_BYTES), None);
         }
         assert_eq!(pacer.on_step(now, STEP_BYTES as u64), Some(PAUSE_MAX));
         assert_eq!(pacer.on_step(now + DECAY, 1), None, "the log is idle");

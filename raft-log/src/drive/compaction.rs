@@ -110,9 +110,15 @@ impl DataNode {
         let awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed);
         if may_snapshot && self.is_due(core, awaited).await {
             let limits = self.space.limits(core, core.snapshots.current().as_ref());
+            let is_short = match core.snapshots.current() {
+                Some(current) => self.witnesses.is_short(core, &current, limits).await,
+                None => false,
+            };
+            let _hurry = is_short.then(|| core.context.disk.pacer().hurry());
+            let growth_max = if is_short { 0 } else { limits.wait };
             let is_first = wait.is_none();
             let mut wait = wait.unwrap_or_else(|| Wait::begin(core, now));
-            if wait.poll(core, now, limits.wait).await {
+            if wait.poll(core, now, growth_max).await {
                 drop(wait);
                 core.compaction
                     .snapshot_wanted

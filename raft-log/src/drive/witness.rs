@@ -23,6 +23,8 @@ pub(super) async fn witness(core: Arc<Core>) {
         }
         let metrics = core.metrics();
         if leader_term(&core, &metrics).is_some() {
+            // The shard has no primary until a data node has caught up.
+            let _hurry = core.context.disk.pacer().hurry();
             let meant = core.successor().map(|(member, _)| member);
             let mut level = caught_up_data_nodes(&metrics, meant);
             let members = metrics.membership_config.membership();

@@ -38,8 +38,8 @@ pub(super) async fn receive(
     let file = SnapshotWriter::create(&**disk, path).await;
     let mut file = file.map_err(unwritten)?;
     // A member that must install a snapshot logs nothing, so only the sender can tell how far it
-    // falls behind.
-    file.set_urgent(!header.keep_only);
+    // falls behind. On a small disk, the log must not grow for longer than necessary.
+    file.set_urgent(!header.keep_only || core.log.free_bytes().await / 2 < header.len);
     // Leave space for the log, which keeps growing in the meantime.
     let bytes = header.len.saturating_add(core.config.segment_bytes);
     if let Err(error) = file.check_free_space(bytes).await {

@@ -6,6 +6,7 @@
 //! after a crash or an election. The wait is limited in time and in log growth.
 
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::peers::{Peer, ask_all};
@@ -16,6 +17,8 @@ use crate::types::Role;
 /// A node waits for `WAIT_BASE`, plus the time that its last snapshot would take at this rate.
 const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
 const WAIT_BASE: Duration = Duration::from_secs(10);
+/// The base if the application has asked for the snapshot, to limit its replay time.
+const WAIT_BASE_REQUESTED: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
@@ -59,6 +62,7 @@ impl Turn {
 /// The wait of a snapshot that is due.
 pub struct Wait {
     peers: Vec<Peer>,
+    /// Excludes the base of the wait.
     deadline: Instant,
     /// The last index when the wait began.
     index: u64,
@@ -69,7 +73,7 @@ impl Wait {
         let bytes = core.snapshots.current().map_or(0, |it| it.bytes());
         Wait {
             peers: Peer::all(core, Role::Data),
-            deadline: now + WAIT_BASE + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND),
+            deadline: now + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND),
             index: core.log.last().map_or(0, |id| id.index),
         }
     }
@@ -77,8 +81,12 @@ impl Wait {
     /// Tries to take the turn. Always succeeds once the log has grown by `growth_max`, or if the
     /// snapshot has to free space or replace a damaged file.
     pub async fn poll(&mut self, core: &Core, now: Instant, growth_max: u64) -> bool {
-        let is_urgent = now >= self.deadline
-            || core.log.bytes_after(self.index) > growth_max
+        let base = match core.compaction.snapshot_wanted.load(Ordering::Relaxed) {
+            true => WAIT_BASE_REQUESTED,
+            false => WAIT_BASE,
+        };
+        let is_urgent = now >= self.deadline + base
+            || core.log.bytes_after(self.index) >= growth_max
             || core.log.is_full()
             || core.damage().is_some();
         if is_urgent {

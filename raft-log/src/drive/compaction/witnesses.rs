@@ -80,6 +80,7 @@ async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, mut witness: 
     if advice.log_bytes < stored.bytes() && !is_short {
         return;
     }
+    let _hurry = is_short.then(|| core.context.disk.pacer().hurry());
     let Peer { id, name, client } = witness;
     let mut header = header_of(&stored.meta);
     header.route = Some(core.context.route(Some(&id)));
