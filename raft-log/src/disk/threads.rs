@@ -33,6 +33,8 @@ struct State {
     /// The most recently used thread is last and gets the next job, so that the others time out.
     idle: Vec<Thread>,
     threads: usize,
+    /// Whether a job in the queue got no thread.
+    is_exhausted: bool,
 }
 
 impl Pool {
@@ -41,6 +43,7 @@ impl Pool {
             jobs: VecDeque::new(),
             idle: Vec::new(),
             threads: 0,
+            is_exhausted: false,
         });
         Pool {
             threads_max,
@@ -55,7 +58,7 @@ impl Pool {
     /// Fails if the pool's first thread cannot be created.
     pub fn run(&'static self, job: Job) -> io::Result<()> {
         let mut state = lock(&self.state);
-        let idle = state.idle.pop();
+        let (idle, threads) = (state.idle.pop(), state.threads);
         if idle.is_none() && state.threads < self.threads_max {
             match thread::Builder::new()
                 .name("disk".into())
@@ -66,6 +69,7 @@ impl Pool {
                 Err(_) => {}
             }
         }
+        state.is_exhausted |= idle.is_none() && state.threads == threads;
         state.jobs.push_back(job);
         drop(state);
         if let Some(thread) = idle {
@@ -90,6 +94,7 @@ impl Pool {
             let mut state = lock(&self.state);
             state.idle.retain(|it| it.id() != me.id());
             if let Some(job) = state.jobs.pop_front() {
+                state.is_exhausted &= !state.jobs.is_empty();
                 drop(state);
                 // The job's owner notices a panic, because its channel closes.
                 let _ = catch_unwind(AssertUnwindSafe(job));
@@ -131,6 +136,11 @@ impl Task {
             if let Phase::Running = std::mem::replace(&mut *phase, Phase::Running) {
                 *phase = Phase::Pending(future);
                 return;
+            }
+            drop(phase);
+            let mut pool = lock(&self.pool.state);
+            if pool.is_exhausted {
+                return pool.jobs.push_back(Box::new(|| self.poll(future)));
             }
         }
     }
@@ -182,5 +192,23 @@ mod tests {
                 thread::sleep(POOL.idle_timeout);
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_task_that_yields_shares_the_last_thread() {
+        static POOL: Pool = Pool::new(1, Duration::ZERO);
+        let (done, finished) = tokio::sync::oneshot::channel();
+        let (release, released) = mpsc::channel::<()>();
+        let task = async move {
+            while released.try_recv().is_err() {
+                tokio::task::yield_now().await;
+            }
+            done.send(()).unwrap();
+        };
+        POOL.spawn(Box::pin(task)).unwrap();
+        POOL.run(Box::new(move || release.send(()).unwrap()))
+            .unwrap();
+        let finished = tokio::time::timeout(Duration::from_secs(60), finished);
+        assert_eq!(finished.await, Ok(Ok(())));
     }
 }

@@ -199,6 +199,11 @@ impl Writer {
                 let _ = done.send(());
                 return;
             }
+            // A witness's logs share their threads.
+            #[cfg(not(madsim))]
+            if self.owner.role == crate::types::Role::Witness {
+                tokio::task::yield_now().await;
+            }
         };
         tracing::error!(shard = %self.owner.shard, "the log has failed and is stopping: {error}");
         self.shared.fail(error.to_string());
@@ -614,6 +619,8 @@ impl Writer {
 #[cfg(not(madsim))]
 async fn pause(time: Duration) {
     std::thread::sleep(time);
+    // The operation that frees space may be waiting for this thread.
+    tokio::task::yield_now().await;
 }
 
 /// Sleeps in simulated time.
