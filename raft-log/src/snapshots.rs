@@ -277,6 +277,14 @@ impl Snapshots {
         remove_quarantined(&*self.disk, &self.dir).await
     }
 
+    /// Returns the size of all snapshot files, including kept, pinned and unfinished ones, or
+    /// `None` after a disk error.
+    pub async fn disk_bytes(&self) -> Option<u64> {
+        let entries = self.disk.list(&self.dir).await.ok()?;
+        let files = entries.iter().filter(|it| it.name.ends_with(SUFFIX));
+        Some(files.map(|it| it.len).sum())
+    }
+
     /// Recreates the snapshot directory if it was deleted. A deleted group directory is not
     /// recreated, because its absence shows that the log is lost.
     ///

@@ -110,6 +110,12 @@ pub trait DiskFile: Send + Sync {
         Box::pin(std::future::ready(Ok(None)))
     }
 
+    /// Returns the bytes in use on the file's disk, and how many of them this process is freeing.
+    /// Both are 0 if unknown.
+    fn disk_used(&self) -> DiskFuture<'_, (u64, u64)> {
+        Box::pin(std::future::ready(Ok((0, 0))))
+    }
+
     /// Starts writeback for parts of a large file that is still growing. See [`Taken`]. This gives
     /// no durability guarantee.
     fn take(&self, _parts: Parts) -> DiskFuture<'_, ()> {

@@ -45,6 +45,7 @@ struct State {
     window: (Duration, u32),
     usual: Option<Duration>,
     last_step: Option<Instant>,
+    last_job_step: Option<Instant>,
     pause: Duration,
 }
 
@@ -70,8 +71,11 @@ impl Pacer {
         let usual = *state.usual.get_or_insert(mean);
         // A slow sync may have blocked the background I/O too.
         let is_shared = is_recent(state.last_step.map(|at| at + took), now);
-        // During background I/O, only an estimate that is far too high is corrected.
-        if !is_shared || mean < usual / 2 {
+        let has_job = is_recent(state.last_job_step.map(|at| at + took), now);
+        // A scrub near its slowest pace hardly uses the disk, so slow syncs are due to the workload.
+        let is_negligible = !has_job && state.pause >= PAUSE_MAX / 2;
+        // During other background I/O, only an estimate that is far too high is corrected.
+        if !is_shared || is_negligible || mean < usual / 2 {
             state.usual = Some((usual * (USUAL_WINDOWS - 1) + mean) / USUAL_WINDOWS);
         }
         state.pause = match is_shared && mean > usual * 2 + TOLERANCE {
@@ -128,6 +132,7 @@ impl Job {
         }
         let bytes = std::mem::take(&mut self.step_bytes) as u64;
         self.done_bytes += bytes;
+        lock(&self.pacer.0).last_job_step = Some(now);
         let pause = self.pacer.on_step(now, bytes)?;
         let state = lock(&self.pacer.0);
         let is_ahead = self.done_bytes / LEAD > state.logged_bytes - self.logged_before;
@@ -140,6 +145,20 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn a_scrub_yields_to_a_heavier_workload_only_until_that_is_usual() {
+        let (pacer, mut now) = (Pacer::default(), Instant::now());
+        pacer.on_sync(now, MS, 100);
+        let mut pauses = Vec::new();
+        for _ in 0..1000 {
+            pauses.push(pacer.on_step(now, STEP_BYTES as u64));
+            now += WINDOW;
+            pacer.on_sync(now, MS * 20, 100);
+        }
+        assert!(pauses.contains(&Some(PAUSE_MAX)));
+        assert_eq!(pauses.last(), Some(&None));
+    }
 
     #[test]
     fn a_job_yields_to_slow_syncs_while_it_is_ahead_of_the_log() {

@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -28,6 +29,8 @@ const QUEUE_MAX: usize = 32;
 /// A file is freed at once unless the free space exceeds its size by this much.
 const SPARE_BYTES_MIN: u64 = 2 << 30;
 
+static PENDING_BYTES: AtomicU64 = AtomicU64::new(0);
+
 static QUEUE: LazyLock<SyncSender<Deleted>> = LazyLock::new(|| {
     let (queue, files) = sync_channel::<Deleted>(QUEUE_MAX);
     let thread = std::thread::Builder::new().name("reclaim".into());
@@ -43,9 +46,33 @@ static QUEUE: LazyLock<SyncSender<Deleted>> = LazyLock::new(|| {
     queue
 });
 
+/// Returns the space that deleted files still occupy.
+pub(super) fn pending_bytes() -> u64 {
+    PENDING_BYTES.load(Ordering::Relaxed)
+}
+
+/// One file's part of [`pending_bytes`].
+#[derive(Default)]
+struct Pending(AtomicU64);
+
+impl Pending {
+    fn set(&self, bytes: u64) {
+        let before = self.0.swap(bytes, Ordering::Relaxed);
+        PENDING_BYTES.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// Removes a file's name. Its blocks may be freed later.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     if let Some(deleted) = unlink(path)?.filter(|it| has_spare_room(&it.file)) {
+        let len = deleted.file.metadata().map_or(0, |it| it.len());
+        deleted.pending.set(len);
         // A rejected file is closed, which frees it.
         let _ = QUEUE.try_send(deleted);
     }
@@ -61,13 +88,18 @@ fn unlink(path: &Path) -> io::Result<Option<Deleted>> {
     std::fs::remove_file(path)?;
     let file = file.filter(|file| file.metadata().is_ok_and(|it| it.nlink() == 0));
     let dir = path.with_file_name(".");
-    Ok(file.map(|file| Deleted { file, dir }))
+    Ok(file.map(|file| Deleted {
+        file,
+        dir,
+        pending: Pending::default(),
+    }))
 }
 
 /// An open file without a name. Dropping it frees the remaining blocks.
 struct Deleted {
     file: File,
     dir: PathBuf,
+    pending: Pending,
 }
 
 impl Deleted {
@@ -87,6 +119,7 @@ impl Deleted {
             let began = Instant::now();
             len = len.saturating_sub(step);
             self.file.set_len(len)?;
+            self.pending.set(len);
             if !has_spare_room(&self.file) {
                 break;
             }

@@ -195,6 +195,17 @@ impl DiskFile for StdFile {
         })
     }
 
+    fn disk_used(&self) -> DiskFuture<'_, (u64, u64)> {
+        self.run(|file| {
+            let disk = rustix::fs::fstatvfs(file)?;
+            let blocks = disk.f_blocks.saturating_sub(disk.f_bfree);
+            Ok((
+                blocks.saturating_mul(disk.f_frsize),
+                super::reclaim::pending_bytes(),
+            ))
+        })
+    }
+
     #[cfg(target_os = "linux")]
     fn evict(&self, len: u64) -> DiskFuture<'_, ()> {
         use rustix::fs::{Advice, fadvise};

@@ -119,11 +119,10 @@ impl DataNode {
             let is_first = wait.is_none();
             let mut wait = wait.unwrap_or_else(|| Wait::begin(core, now));
             if wait.poll(core, now, growth_max).await {
-                drop(wait);
                 core.compaction
                     .snapshot_wanted
                     .store(false, Ordering::Relaxed);
-                let taken = snapshot(core, &self.space).await;
+                let taken = wait.finish(core, snapshot(core, &self.space)).await;
                 core.compaction.turn.release();
                 self.taken = Some(taken?);
             } else {

@@ -15,6 +15,8 @@ use crate::snapshots::Stored;
 const TARGET_DIVISOR: u64 = 8;
 /// Given the space, snapshots write at most this many bytes per logged byte.
 const AMPLIFICATION: u64 = 2;
+/// A node may count on its files plus the free space, divided by this, whatever else the disk holds.
+const SHARE_DIVISOR_MAX: u64 = 16;
 /// Multiples of the target size up to which the log is kept: for readers, for a member that is
 /// receiving a snapshot, and for a slow member that is receiving entries.
 pub const RETAINED: u64 = 4;
@@ -31,11 +33,11 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// `space` is the size of the log plus the free space.
+    /// `space` is this node's share of the disk.
     fn new(log_bytes_max: u64, snapshot_bytes: u64, space: u64) -> Limits {
         let target = log_bytes_max.max(snapshot_bytes / TARGET_DIVISOR);
-        let for_log = space.saturating_sub(snapshot_bytes);
-        // Leave half to other files, and to other nodes on this disk.
+        let for_log = space.saturating_sub(snapshot_bytes.saturating_mul(2));
+        // Leave half to other files.
         let spare = for_log.saturating_sub(target.saturating_mul(SLOW_MEMBER)) / 2;
         let extension = spare.min(snapshot_bytes / AMPLIFICATION);
         let wait = (spare - extension).clamp(target / 4, target.saturating_mul(2));
@@ -58,7 +60,10 @@ impl Limits {
 #[derive(Default)]
 pub struct Space {
     log_bytes: u64,
+    /// Includes old snapshots and files that are being freed, so that they do not lower the limits.
+    snapshots_bytes: u64,
     free_bytes: u64,
+    used_bytes: u64,
 }
 
 impl Space {
@@ -66,17 +71,37 @@ impl Space {
     pub async fn update(&mut self, core: &Core) {
         let log_bytes = core.log.bytes();
         if log_bytes != self.log_bytes || core.log.is_full() {
-            (self.log_bytes, self.free_bytes) = (log_bytes, core.log.free_bytes().await);
+            let snapshots_bytes = core.snapshots.disk_bytes().await;
+            let (used_bytes, freeing_bytes) = core.log.disk_used().await;
+            *self = Space {
+                log_bytes,
+                snapshots_bytes: snapshots_bytes
+                    .map_or(self.snapshots_bytes, |it| it + freeing_bytes),
+                free_bytes: core.log.free_bytes().await,
+                used_bytes,
+            };
         }
+    }
+
+    /// Returns this node's share of the disk. Other files may be the snapshots of other nodes, which
+    /// need reserves in the same proportion.
+    fn share(&self, snapshot_bytes: u64) -> u64 {
+        if self.free_bytes == 0 {
+            return 0;
+        }
+        let own = self.log_bytes + self.snapshots_bytes;
+        let available = self.free_bytes.saturating_add(own);
+        let others = self.used_bytes.saturating_sub(own);
+        let disk = u128::from(available.saturating_add(others));
+        let weight = u128::from(snapshot_bytes.max(1));
+        let share = disk * weight / (weight + u128::from(others));
+        (share as u64).clamp(available / SHARE_DIVISOR_MAX, available)
     }
 
     pub fn limits(&self, core: &Core, snapshot: Option<&Stored>) -> Limits {
         let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
-        let space = match self.free_bytes {
-            0 => 0,
-            free => free.saturating_add(self.log_bytes),
-        };
-        Limits::new(max, snapshot.map_or(0, Stored::bytes), space)
+        let bytes = snapshot.map_or(0, Stored::bytes);
+        Limits::new(max, bytes, self.share(bytes))
     }
 }
 
@@ -85,10 +110,36 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_extension_depends_on_other_files_but_not_on_own_files() {
+        for (disk, others, extension, what) in [
+            (260, 0, 20, "a small disk"),
+            (300, 0, 40, "a sufficient disk"),
+            (4 * 220, 3 * 80, 0, "four nodes with the required space"),
+            (4 * 300, 3 * 80, 40, "four nodes with spare space"),
+            (90_000, 60_000, 40, "a small node on a large disk"),
+        ] {
+            for (snapshots_bytes, log_bytes) in [(80, 0), (80, 60), (160, 60)] {
+                let used_bytes = others + snapshots_bytes + log_bytes;
+                let space = Space {
+                    log_bytes,
+                    snapshots_bytes,
+                    free_bytes: disk - used_bytes,
+                    used_bytes,
+                };
+                assert_eq!(
+                    Limits::new(1, 80, space.share(80)).extension,
+                    extension,
+                    "{what}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn only_space_beyond_the_required_size_extends_the_log() {
         // Two snapshots of 80 and a log of 60 are required.
         for (disk, extension) in [(100, 0), (220, 0), (240, 10), (300, 40), (9000, 40)] {
-            let limits = Limits::new(1, 80, disk - 80);
+            let limits = Limits::new(1, 80, disk);
             assert_eq!((limits.target, limits.extension), (10, extension));
             assert!(2 * 80 + limits.bytes(SLOW_MEMBER) <= disk.max(220));
         }

@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::LOG_CHECK_INTERVAL;
 use super::peers::{Peer, ask_all};
 use crate::group::Core;
 use crate::rt::lock;
@@ -19,6 +20,19 @@ const SLOW_BYTES_PER_SECOND: u64 = 16 << 20;
 const WAIT_BASE: Duration = Duration::from_secs(10);
 /// The base if the application has asked for the snapshot, to limit its replay time.
 const WAIT_BASE_REQUESTED: Duration = Duration::from_millis(500);
+/// The log's index cannot measure a smaller growth reliably.
+const GROWTH_MIN: u64 = 128 << 10;
+
+/// Returns the size of the log to replay at which a snapshot that was requested at `bytes` neither
+/// waits nor pauses any longer.
+fn replay_limit(bytes: u64) -> u64 {
+    bytes + (bytes / 2).max(GROWTH_MIN)
+}
+
+fn replay_bytes(core: &Core) -> u64 {
+    let covered = core.snapshots.current().map_or(0, |it| it.index());
+    core.log.bytes_after(covered)
+}
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
@@ -66,6 +80,8 @@ pub struct Wait {
     deadline: Instant,
     /// The last index when the wait began.
     index: u64,
+    /// Set once the application has asked for the snapshot.
+    replay_limit: Option<u64>,
 }
 
 impl Wait {
@@ -75,17 +91,40 @@ impl Wait {
             peers: Peer::all(core, Role::Data),
             deadline: now + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND),
             index: core.log.last().map_or(0, |id| id.index),
+            replay_limit: None,
         }
     }
 
+    fn is_overdue(&mut self, is_requested: bool, replay_bytes: u64) -> bool {
+        if is_requested && self.replay_limit.is_none() {
+            self.replay_limit = Some(replay_limit(replay_bytes));
+        }
+        self.replay_limit.is_some_and(|limit| replay_bytes >= limit)
+    }
+
+    /// Ends the wait and runs `write`, without pauses once a requested snapshot is overdue.
+    pub async fn finish<T>(mut self, core: &Core, write: impl Future<Output = T>) -> T {
+        self.peers.clear();
+        let mut write = std::pin::pin!(write);
+        while !self.is_overdue(false, replay_bytes(core)) {
+            if let Ok(done) = tokio::time::timeout(LOG_CHECK_INTERVAL, &mut write).await {
+                return done;
+            }
+        }
+        let _hurry = core.context.disk.pacer().hurry();
+        write.await
+    }
+
     /// Tries to take the turn. Always succeeds once the log has grown by `growth_max`, or if the
-    /// snapshot has to free space or replace a damaged file.
+    /// snapshot is overdue, or has to free space or replace a damaged file.
     pub async fn poll(&mut self, core: &Core, now: Instant, growth_max: u64) -> bool {
-        let base = match core.compaction.snapshot_wanted.load(Ordering::Relaxed) {
+        let is_requested = core.compaction.snapshot_wanted.load(Ordering::Relaxed);
+        let base = match is_requested {
             true => WAIT_BASE_REQUESTED,
             false => WAIT_BASE,
         };
-        let is_urgent = now >= self.deadline + base
+        let is_urgent = self.is_overdue(is_requested, replay_bytes(core))
+            || now >= self.deadline + base
             || core.log.bytes_after(self.index) >= growth_max
             || core.log.is_full()
             || core.damage().is_some();
@@ -103,6 +142,25 @@ impl Wait {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_snapshot_is_overdue_once_the_log_has_grown_by_half_since_the_request() {
+        let mut wait = Wait {
+            peers: Vec::new(),
+            deadline: Instant::now(),
+            index: 0,
+            replay_limit: None,
+        };
+        for (is_requested, mib, expected) in [
+            (false, 1, false),
+            (true, 10, false),
+            (true, 14, false),
+            (true, 15, true),
+            (false, 15, true),
+        ] {
+            assert_eq!(wait.is_overdue(is_requested, mib << 20), expected, "{mib}");
+        }
+    }
 
     #[test]
     fn exactly_one_of_two_claims_wins_in_every_interleaving() {

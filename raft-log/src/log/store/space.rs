@@ -32,4 +32,14 @@ impl LogStore {
             None => 0,
         }
     }
+
+    /// Returns the bytes in use on the log's disk, and how many of them this process is freeing.
+    /// Both are 0 if unknown.
+    pub async fn disk_used(&self) -> (u64, u64) {
+        let newest = self.shared.lock().segments.values().next_back().cloned();
+        match newest {
+            Some(segment) => segment.file.disk_used().await.unwrap_or_default(),
+            None => (0, 0),
+        }
+    }
 }
