@@ -453,6 +453,7 @@ impl Engine {
                 let old = entry.take_if_large();
                 entry.set_value(value);
                 let due = field_index::note(&mut entry);
+                self.snapshots.on_overwritten();
                 self.garbage.values.extend(old);
                 if let Some(db) = self.dbs.get_mut(usize::from(call.db)) {
                     db.fields_mut().remove(noted, place);
@@ -524,6 +525,7 @@ impl Engine {
                 (None, Some(text)) => entry.set_shared(text),
             }
             let expires = entry.expire_at_ms() != NEVER;
+            self.snapshots.on_overwritten();
             if let Some(old) = old {
                 self.garbage.values.push(old);
             }
@@ -597,6 +599,8 @@ impl Engine {
         self.snapshots.secure(db, place.slot, &mut entry);
         self.retained.keep(db, &entry);
         self.uncommitted.note(key);
+        // Writes under another name cannot be traced to the frozen copy.
+        self.snapshots.on_removed(db, &entry);
         let ttl = entry.expiry().map_or(Ttl::Clear, Ttl::At);
         Some((entry, ttl))
     }

@@ -202,6 +202,15 @@ impl Snapshots {
         }
     }
 
+    /// Like [`Self::on_removed`], for the value last passed to [`Self::begin_write`].
+    #[inline]
+    pub fn on_overwritten(&mut self) {
+        if let Some((number, _)) = self.frozen.write {
+            self.frozen.write = None;
+            self.charge(number, isize::MAX);
+        }
+    }
+
     /// Returns the number of the latest frozen copy of a module value.
     #[cold]
     fn module_copy(&self, db: u16, entry: &Entry) -> Option<u64> {

@@ -87,14 +87,24 @@ fn a_document_changes_while_it_is_sent() {
 }
 
 #[test]
-fn a_frozen_value_counts_as_data_until_it_is_deleted() {
-    let mut source = node_after("CF.RESERVE t 2000000,CF.ADD t a");
-    let sink = KeySink::new(Stream::default(), KeyForm::Chunks, Arc::default());
-    let _ = source
-        .engine
-        .snapshot_begin(SlotFilter::All, Box::new(sink));
-    execute_all(&mut source, "PEXPIREAT t 88888");
-    assert!(source.engine.frozen_bytes() < 60_000);
-    execute_all(&mut source, "DEL t");
-    assert!((60_000..8 << 20).contains(&source.engine.frozen_bytes()));
+fn a_frozen_value_counts_as_data_until_it_leaves_its_key() {
+    for write in [
+        "DEL t",
+        "SET t v",
+        "SADD s a,SUNIONSTORE t s",
+        "RENAME t u,DEL u",
+    ] {
+        let mut source = node_after("CF.RESERVE t 2000000,CF.ADD t a");
+        let sink = KeySink::new(Stream::default(), KeyForm::Chunks, Arc::default());
+        let _ = source
+            .engine
+            .snapshot_begin(SlotFilter::All, Box::new(sink));
+        execute_all(&mut source, "PEXPIREAT t 88888");
+        assert!(source.engine.frozen_bytes() < 60_000);
+        execute_all(&mut source, write);
+        assert!(
+            (60_000..8 << 20).contains(&source.engine.frozen_bytes()),
+            "{write}"
+        );
+    }
 }
