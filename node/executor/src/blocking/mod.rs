@@ -65,6 +65,10 @@ pub(crate) struct BlockedClients {
     serving: Option<(Key, u64, u64)>,
     /// Ready keys whose clients stay blocked while held replies exceed the budget.
     delayed: BTreeSet<Key>,
+    /// Keys that were delayed, until all ready clients have been served.
+    resumed: BTreeSet<Key>,
+    /// Deadlines that passed while one of the client's keys was delayed or resumed.
+    overdue: BTreeSet<(u64, ConnId)>,
     /// Set if too many blocked clients became ready to serve them all at once. Other commands must
     /// then wait. The flag stays set until `Executor::serve_more` resumes those commands, even if
     /// the last ready client is served elsewhere.
@@ -237,10 +241,31 @@ impl BlockedClients {
         self.delayed.extend(self.serving.take().map(|it| it.0));
     }
 
+    /// Whether any key waits for [`Self::resume_delayed`].
+    pub fn has_delayed(&self) -> bool {
+        !self.delayed.is_empty()
+    }
+
+    /// Sets a deadline aside if the client may yet be served from a delayed key, whose data arrived
+    /// in time. Returns whether it did.
+    fn defer_deadline(&mut self, core: &Core, at: u64, id: ConnId) -> bool {
+        if (self.has_delayed() || !self.resumed.is_empty())
+            && let Some(c) = core.conns.get(id)
+            && let State::Blocked(blocked) = &c.state
+            && (blocked.keys.iter().map(|key| (c.db, key.clone())))
+                .any(|key| self.delayed.contains(&key) || self.resumed.contains(&key))
+        {
+            self.overdue.insert((at, id));
+            return true;
+        }
+        false
+    }
+
     /// Makes the delayed keys ready again. Their clients are served before any other command.
     pub fn resume_delayed(&mut self) {
-        self.holds_others |= !self.delayed.is_empty();
-        self.ready.extend(std::mem::take(&mut self.delayed));
+        self.holds_others |= self.has_delayed();
+        self.ready.extend(self.delayed.iter().cloned());
+        self.resumed.append(&mut self.delayed);
     }
 
     /// If all ready clients have been served, lets other commands resume and returns `true`.
@@ -248,6 +273,10 @@ impl BlockedClients {
         // Serving the last client may have made another key ready, as `BLMOVE` does.
         let is_done = !self.has_more() && core.fx.ready().is_empty();
         self.holds_others &= !is_done;
+        if is_done && !self.resumed.is_empty() {
+            self.resumed.clear();
+            self.deadlines.extend(std::mem::take(&mut self.overdue));
+        }
         is_done
     }
 
@@ -417,6 +446,7 @@ impl BlockedClients {
         }
         if let Some(at) = blocked.deadline_ms {
             self.deadlines.remove(&(at, id));
+            self.overdue.remove(&(at, id));
         }
         self.copies.remove(&id);
         self.readers.remove(id);
@@ -603,7 +633,7 @@ impl BlockedClients {
         let until_ms = core.now.mono_ms() + core.settings.durability_timeout_ms;
         // A `READONLY` reader normally stays blocked here. But if blocked clients are being served
         // right now, move it too, because it could be given data that never commits.
-        let is_serving = self.is_serving() || !self.delayed.is_empty();
+        let is_serving = self.is_serving() || self.has_delayed();
         let blocked = core.conns.iter().filter_map(|c| match &c.state {
             State::Blocked(blocked) => {
                 let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();

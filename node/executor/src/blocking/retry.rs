@@ -223,7 +223,10 @@ pub(crate) fn expire_waiting(ex: &mut Executor) {
     let now = ex.core.now.mono_ms();
     while let Some((at, id)) = ex.blocked.first_due(now) {
         // A reader of the change stream times out only after it has read the log to its end.
-        if ex.blocked.readers.contains(id) || !ex.unblock_as_timeout(id) {
+        if ex.blocked.readers.contains(id)
+            || ex.blocked.defer_deadline(&ex.core, at, id)
+            || !ex.unblock_as_timeout(id)
+        {
             ex.blocked.drop_deadline(at, id);
         }
     }

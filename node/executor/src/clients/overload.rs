@@ -212,7 +212,10 @@ pub(crate) fn relieve_overload(ex: &mut Executor) {
     if std::mem::replace(&mut ex.core.budget.is_file_behind, is_file_behind) && !is_file_behind {
         ex.core.wake(Wait::AppendOnlyFile);
     }
-    if ex.core.review_held_replies() {
+    // Delayed clients go first, and no input is read until they are served. A suspended script
+    // prevents that, so `SCRIPT KILL` would never arrive.
+    let awaits_script = ex.scripts.is_paused() && ex.blocked.has_delayed();
+    if !awaits_script && ex.core.review_held_replies() {
         ex.blocked.resume_delayed();
     }
     if now_ms >= ex.overload.next_review_ms {

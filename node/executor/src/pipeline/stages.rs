@@ -406,7 +406,7 @@ impl Executor {
         }
         self.await_woken(attempt)?;
         if self.core.budget.holds_too_much
-            && self.has_flags(id, entry, argv, ABOUT_KEYS)
+            && self.has_flags(id, entry, argv, ABOUT_KEYS.and(Flags::RUNS_SCRIPT))
             && forwarding::may_delay(self, id, entry)
         {
             return self.end_parked(attempt, Wait::HeldReplies);

@@ -182,36 +182,75 @@ fn names_of_keys_are_charged_with_their_padding() {
 
 #[test]
 fn replies_to_blocked_clients_are_within_the_budget() {
-    let mut t = small_node();
-    let clients = crowd(&mut t, 100, b"XREAD BLOCK 0 STREAMS s $\r\n");
-    let (writer, add) = (t.connect(), format!("XADD s * f {:050000}\n", 0));
-    t.send(writer, &format!("MULTI\n{}EXEC\n", add.repeat(10)));
-    (0..30).for_each(|_| turn(&mut t, 0));
+    let (mut t, reader) = node_with_delayed_reader();
     assert!((30 << 20..36 << 20).contains(&t.ex.core.budget.waiting_bytes()));
     t.commit_all();
     (0..30).for_each(|_| turn(&mut t, 0));
-    assert!(t.read(clients[99].0).len() > 500_000);
+    assert!(t.read(reader).len() > 500_000);
 }
 
 #[test]
 fn clients_stay_blocked_while_the_budget_is_full() {
     let mut t = small_node();
-    let [writer, timed, late] = [(); 3].map(|()| t.connect());
+    let [writer, timed, idle, late] = [(); 4].map(|()| t.connect());
     let workers = crowd(&mut t, 800, b"BRPOPLPUSH q q 0\r\n");
-    t.send(timed, "BLPOP q 0.01\n");
+    t.send(timed, "BRPOPLPUSH q q 0.01\n");
+    t.send(idle, "BLPOP other 0.01\n");
+    let unserved = crowd(&mut t, 1, b"BZPOPMIN q 0.01\r\n")[0].0;
     t.send(writer, &format!("RPUSH q {:050000}\n", 0));
     (0..30).for_each(|_| turn(&mut t, 0));
     let is_blocked = |t: &Test, id: ConnId| matches!(t.ex.core.conns[id].state, State::Blocked(_));
     assert!(is_blocked(&t, workers[799].0) && is_blocked(&t, timed));
     turn(&mut t, 20);
-    assert!(!is_blocked(&t, timed));
+    assert!(is_blocked(&t, timed) && !is_blocked(&t, idle));
+    assert_eq!(t.ex.blocked.next_deadline_ms(), None);
     t.send(late, "DEL q\n");
     for _ in 0..30 {
         t.commit_all();
         turn(&mut t, 0);
     }
     assert!(t.read(workers[799].0).len() > 50_000);
+    assert!(t.read(timed).len() > 50_000 && !is_blocked(&t, unserved));
     assert_eq!(t.read(late), ":1\n");
+}
+
+/// Returns a node whose held replies fill the budget, and a reader that is delayed by them.
+fn node_with_delayed_reader() -> (Test, ConnId) {
+    let mut t = small_node();
+    let clients = crowd(&mut t, 100, b"XREAD BLOCK 0 STREAMS s $\r\n");
+    let (writer, add) = (t.connect(), format!("XADD s * f {:050000}\n", 0));
+    t.send(writer, &format!("MULTI\n{}EXEC\n", add.repeat(10)));
+    (0..30).for_each(|_| turn(&mut t, 0));
+    (t, clients[99].0)
+}
+
+#[test]
+fn read_only_scripts_wait_while_the_budget_is_full() {
+    let (mut t, _) = node_with_delayed_reader();
+    let eval = r##"EVAL "#!lua flags=no-writes\nreturn 1" 0"##;
+    for input in [format!("{eval}\n"), format!("MULTI\n{eval}\nEXEC\n")] {
+        let id = t.connect();
+        t.send(id, &input);
+        assert!(matches!(t.ex.core.conns[id].state, State::Parked(_)));
+    }
+}
+
+#[test]
+fn a_script_can_be_killed_while_clients_are_delayed() {
+    let (mut t, reader) = node_with_delayed_reader();
+    let (clock, caller, killer) = (t.slice_scripts(), t.connect(), t.connect());
+    t.commit_all();
+    t.ex.core.settle_accounts();
+    // Admit the script like a command that must not be delayed.
+    t.ex.core.budget.holds_too_much = false;
+    t.send(caller, "EVAL \"while true do end\" 0\n");
+    t.ex.core.budget.holds_too_much = true;
+    clock.fetch_add(6_000_000_000, std::sync::atomic::Ordering::Relaxed);
+    turn(&mut t, 0);
+    assert!(t.ex.scripts.is_paused() && t.ex.blocked.has_delayed() && t.ex.takes_input());
+    t.send(killer, "SCRIPT KILL\n");
+    (0..30).for_each(|_| turn(&mut t, 0));
+    assert!(t.read(reader).len() > 500_000);
 }
 
 #[test]
