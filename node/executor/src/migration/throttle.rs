@@ -53,16 +53,18 @@ pub(super) struct Throttle {
     progress_ms: Option<u64>,
     /// What writers have added during the current stall.
     stall_bytes: u64,
-    /// A position that the target has yet to reach, and when it was the end of the stream.
+    /// A position that the target has yet to reach, and since when.
     probe: Option<(u64, u64)>,
     is_closed: bool,
 }
 
 impl Throttle {
-    /// Returns whether the target is taking more than [`FINAL_MS`] for a small backlog.
+    /// Returns whether the target is taking more than [`FINAL_MS`] for as much as the pause may have
+    /// to drain. The rest of the snapshot may take longer, because the pause begins after it.
     fn is_late(&mut self, executed: u64, in_flight: u64, now_ms: u64) -> bool {
         self.probe.take_if(|(position, _)| *position <= executed);
-        let (_, since_ms) = *self.probe.get_or_insert((executed + in_flight, now_ms));
+        let position = executed + in_flight.min(2 * FINAL_BYTES as u64);
+        let (_, since_ms) = *self.probe.get_or_insert((position, now_ms));
         in_flight <= BURST_BYTES as u64 && now_ms >= since_ms + FINAL_MS
     }
 
@@ -244,6 +246,15 @@ mod tests {
             now_ms += 1;
             throttle.update(sample, true, false, now_ms);
             assert!(now_ms - wrote_ms <= 10 && now_ms < 12_000);
+        }
+    }
+
+    #[test]
+    fn a_target_that_steadily_drains_the_snapshot_is_not_late() {
+        let mut throttle = Throttle::default();
+        for now_ms in 0..2000 {
+            let executed = now_ms * 4000;
+            assert!(!throttle.is_late(executed, 8_000_000 - executed, now_ms));
         }
     }
 }
