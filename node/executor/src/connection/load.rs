@@ -55,7 +55,7 @@ pub(crate) struct Load {
     pub commands: u64,
     /// The socket is closed. The commands still execute, and their replies are discarded.
     pub is_detached: bool,
-    /// The client closed while a handover delayed it, so a popped element would be lost.
+    /// The client closed while a handover or held replies delayed it, so it must not pop.
     pub ends_at_pop: bool,
     /// The connection has been counted in `dropped_pipelines`.
     pub has_dropped: bool,

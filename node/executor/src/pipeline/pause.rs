@@ -7,6 +7,7 @@ use crate::executor::Executor;
 use crate::persistence::aof::AppendOnly;
 use crate::shutdown::Pending;
 use crate::table::Entry;
+use crate::texts::POP_UNREAD;
 use holdfast_engine::{Command, Flags, key_slot};
 
 impl Executor {
@@ -105,7 +106,8 @@ impl Executor {
 /// dropped, because writes may be delayed for longer than clients wait.
 ///
 /// The handover of a shard or of slots is short, so the commands execute after it, up to the first
-/// blocking write, unless the client is then redirected.
+/// blocking write, unless the client is then redirected. The same applies to a wait for held
+/// replies.
 pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> bool {
     let c = &core.conns[id];
     let State::Parked(parked) = &c.state else {
@@ -119,16 +121,22 @@ pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> 
         core.note_dropped(id, "writes are paused or throttled");
         return true;
     }
-    if !core.shard.served.is_paused() {
+    let is_handover = core.shard.served.is_paused();
+    if !is_handover && parked.wait != Wait::HeldReplies {
         // A command that was blocked must not consume anything for a client that is gone.
         return c.waits_since_ms.is_some() && core.may_block(parked);
     }
     let blocks = core.may_block(parked);
     // A Sentinel client closes, and repeats its commands at the new primary.
-    let may_repeat = !c.is_forwarded_client() && core.config.int("sentinel-port") != 0;
+    let may_repeat =
+        is_handover && !c.is_forwarded_client() && core.config.int("sentinel-port") != 0;
     core.conns[id].load.ends_at_pop = true;
     if blocks || may_repeat {
-        core.note_dropped(id, "the primary is changing");
+        let reason = match is_handover {
+            true => "the primary is changing",
+            false => POP_UNREAD,
+        };
+        core.note_dropped(id, reason);
     }
     blocks || may_repeat
 }

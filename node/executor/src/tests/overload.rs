@@ -225,6 +225,29 @@ fn node_with_delayed_reader() -> (Test, ConnId) {
 }
 
 #[test]
+fn a_client_that_closes_while_the_budget_is_full_pops_nothing() {
+    let (mut t, _) = node_with_delayed_reader();
+    let writer = t.connect();
+    t.send(writer, "RPUSH q a b\n");
+    for input in ["BLPOP q 0\n", "RPUSH q c\nBLPOP q 0\n"] {
+        let id = t.connect();
+        t.send(id, input);
+        assert!(matches!(t.ex.core.conns[id].state, State::Parked(_)));
+        if t.ex.on_input_over(id) {
+            t.ex.on_closed(id);
+        }
+    }
+    for _ in 0..60 {
+        t.commit_all();
+        turn(&mut t, 1);
+    }
+    t.send(writer, "LLEN q\n");
+    t.commit_all();
+    turn(&mut t, 0);
+    assert_eq!(t.read(writer), ":2\n:3\n");
+}
+
+#[test]
 fn read_only_scripts_wait_while_the_budget_is_full() {
     let (mut t, _) = node_with_delayed_reader();
     let eval = r##"EVAL "#!lua flags=no-writes\nreturn 1" 0"##;
