@@ -188,7 +188,8 @@ impl Snapshots {
     pub fn end_write(&mut self) {
         if let Some((number, before)) = self.frozen.write {
             self.frozen.write = None;
-            self.charge(number, thread_balance().wrapping_sub(before));
+            let bytes = thread_balance().wrapping_sub(before);
+            self.charge(number, |it| it.grow(bytes));
         }
     }
 
@@ -198,7 +199,7 @@ impl Snapshots {
         if self.frozen.is_in_use()
             && let Some(number) = self.module_copy(db, entry)
         {
-            self.charge(number, isize::MAX);
+            self.charge(number, Reservation::seal);
         }
     }
 
@@ -207,7 +208,7 @@ impl Snapshots {
     pub fn on_overwritten(&mut self) {
         if let Some((number, _)) = self.frozen.write {
             self.frozen.write = None;
-            self.charge(number, isize::MAX);
+            self.charge(number, Reservation::seal);
         }
     }
 
@@ -228,12 +229,12 @@ impl Snapshots {
     }
 
     #[cold]
-    fn charge(&mut self, number: u64, bytes: isize) {
+    fn charge(&mut self, number: u64, change: impl FnOnce(&mut Reservation)) {
         let mut copies = self.large.iter_mut().filter_map(|it| it.frozen.as_mut());
         if let Some(copy) = copies.find(|it| it.number == number)
             && let Some(reservation) = &mut copy.reservation
         {
-            reservation.grow(bytes);
+            change(reservation);
         }
     }
 

@@ -34,11 +34,21 @@ pub(crate) struct Reservation {
     meter: Meter,
     bytes: usize,
     bytes_max: usize,
+    is_sealed: bool,
 }
 
 impl Reservation {
-    /// Changes the size, within its limit.
+    /// Fixes the size at its limit.
+    pub fn seal(&mut self) {
+        self.grow(isize::MAX);
+        self.is_sealed = true;
+    }
+
+    /// Changes the size within its limit, unless it is sealed.
     pub fn grow(&mut self, bytes: isize) {
+        if self.is_sealed {
+            return;
+        }
         let bytes = self.bytes.saturating_add_signed(bytes).min(self.bytes_max);
         let change = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
         self.meter.0.reserved_bytes.fetch_add(change, Relaxed);
@@ -61,6 +71,7 @@ impl Meter {
             meter,
             bytes: 0,
             bytes_max,
+            is_sealed: false,
         }
     }
 
@@ -260,5 +271,19 @@ impl<T: HeapSize + Default + Relocate> Relocate for Part<T> {
         if !self.is_shared() {
             T::relocate(self, mover);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sealed_reservation_does_not_shrink() {
+        let meter = Meter::default();
+        let mut reservation = meter.reserve(1000);
+        reservation.seal();
+        reservation.grow(-400);
+        assert_eq!(meter.bytes(), SHARING_BYTES + 1000);
     }
 }
