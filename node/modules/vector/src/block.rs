@@ -69,6 +69,14 @@ impl Block {
         self.shared.as_ref().map_or(&self.owned, |it| &*it.base)
     }
 
+    /// Returns how many words [`make_owned`](Self::make_owned) allocates.
+    pub(crate) fn words_to_own(&self) -> usize {
+        match &self.shared {
+            Some(it) if Arc::strong_count(&it.base) > 1 => it.base.capacity(),
+            _ => 0,
+        }
+    }
+
     /// Ends the sharing, which may copy the block.
     pub(crate) fn make_owned(&mut self) -> &mut Pages {
         if let Some(shared) = self.shared.take() {

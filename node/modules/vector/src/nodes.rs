@@ -79,7 +79,8 @@ impl Nodes {
             Some(last) if last.len() < full && last.has_room(self.stride) => 0,
             Some(last) => (last.len() * 2).min(full),
         };
-        words * size_of::<u32>()
+        let block = self.blocks.get(self.len >> self.shift);
+        (words + block.map_or(0, Block::words_to_own)) * size_of::<u32>()
     }
 
     /// Allocates a node and returns its id.
@@ -233,3 +234,20 @@ impl<'a> Node<'a> {
 }
 
 holdfast_heap::relocate!(Nodes { blocks });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_includes_the_copy_of_a_shared_block() {
+        let mut nodes = Nodes::new(4, 8);
+        for _ in 0..3 {
+            nodes.grow();
+        }
+        let frozen = nodes.share();
+        assert_eq!(nodes.growth(), 4 * LINE * size_of::<u32>());
+        drop(frozen);
+        assert_eq!(nodes.growth(), 0);
+    }
+}
