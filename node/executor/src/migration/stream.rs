@@ -255,7 +255,7 @@ impl Stream {
         self.lock().caused_bytes
     }
 
-    /// Returns how much has been encoded of the large keys that are sent whole, finished or not.
+    /// Returns how much the snapshot has encoded in steps of large keys that are sent whole.
     pub(crate) fn long_bytes(&self) -> u64 {
         self.lock().long_bytes
     }
@@ -361,10 +361,13 @@ impl SnapshotSink for KeySink {
         value: ValueRef<'_>,
     ) {
         let (interrupted, mut from) = (self.long.take(), 0);
+        let long_bytes = self.stream.long_bytes();
         while let Some(next) = self.piece(db, slot, key, expire_at_ms, value, from) {
             from = next;
         }
         self.long = interrupted;
+        // A write may have forced the key into the stream, which must not earn it credit.
+        self.stream.lock().long_bytes = long_bytes;
     }
 
     fn piece(

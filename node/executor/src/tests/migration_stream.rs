@@ -181,7 +181,8 @@ fn buffers_of_a_migration_do_not_count_against_maxmemory() {
     // The queue of an aborted export lasts until its link has emptied it.
     assert!(source.ex.migrate.end_export(&mut source.ex.core, JOB));
     assert!(is_exempt(&source));
-    let stream = sent.try_recv().expect("the key").to_vec();
+    let buffers = std::iter::from_fn(|| Some(sent.try_recv().ok()?.to_vec()));
+    let stream = Vec::from_iter(buffers).concat();
     assert!(!is_exempt(&source));
 
     let (mut target, _) = leader(true);

@@ -91,8 +91,8 @@ fn a_frozen_value_counts_as_data_until_it_leaves_its_key() {
     for write in [
         "DEL t",
         "SET t v",
-        "SADD s a,SUNIONSTORE t s",
-        "RENAME t u,DEL u",
+        "SADD {t}s a,SUNIONSTORE t {t}s",
+        "RENAME t {t}u,DEL {t}u",
     ] {
         let mut source = node_after("CF.RESERVE t 2000000,CF.ADD t a");
         let sink = KeySink::new(Stream::default(), KeyForm::Chunks, Arc::default());
