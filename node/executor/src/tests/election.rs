@@ -226,7 +226,7 @@ fn client_that_disconnects_during_an_election_is_unblocked() {
     t.ex.core.note_leader(false, None);
     t.ex.on_role(ShardRole::Replica, 2);
     t.send(producer, "RPUSH x job\n");
-    assert!(!t.ex.on_input_over(worker));
+    assert!(t.ex.on_input_over(worker));
     t.ex.core.note_leader(true, None);
     t.ex.on_role(ShardRole::Primary, 3);
     t.pass(1);
