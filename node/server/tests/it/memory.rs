@@ -183,6 +183,9 @@ fn a_replica_frees_its_keys_before_it_loads_a_snapshot() {
     cluster.pause(replica, true);
     let value = "x".repeat(100_000);
     send(&mut writer, (0..1200).map(|_| format!("SET k {value}")));
+    cluster.wait("the primary to compact its log", |_| {
+        number(&mut writer, "durability", "durability_log_bytes") < 80 * MIB
+    });
     cluster.pause(replica, false);
     cluster.wait("a snapshot to be installed", |it| {
         it.log(replica).contains("installing a snapshot")
