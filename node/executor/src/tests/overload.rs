@@ -244,7 +244,8 @@ fn a_client_that_closes_while_the_budget_is_full_pops_nothing() {
     t.send(writer, "LLEN q\n");
     t.commit_all();
     turn(&mut t, 0);
-    assert_eq!(t.read(writer), ":2\n:3\n");
+    // The closed client's push runs first, and neither pop runs.
+    assert_eq!(t.read(writer), ":3\n:3\n");
 }
 
 #[test]
