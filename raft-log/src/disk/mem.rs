@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode, Pacer, Parts};
+use super::{
+    DirEntry, DirectRead, Disk, DiskFile, DiskFuture, DiskLock, Extent, OpenMode, Pacer, Parts,
+};
 
 /// How much unsynced data survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,8 @@ struct State {
     /// Wakers of the syncs blocked by `hold_syncs`.
     held: Vec<Waker>,
     sync_time: Duration,
+    hold_reads: bool,
+    held_reads: Vec<DirectRead>,
     capacity: Option<u64>,
     refuse_opening: bool,
     /// Inodes that cannot be opened.
@@ -242,6 +246,13 @@ impl MemDisk {
         } else {
             state.release_syncs();
         }
+    }
+
+    /// Blocks or unblocks direct reads. Meanwhile, blocking reads time out at once.
+    pub fn hold_reads(&self, hold: bool) {
+        self.lock_state().hold_reads = hold;
+        let mut held = std::mem::take(&mut self.lock_state().held_reads);
+        self.read_direct(&mut held);
     }
 
     /// Sets the duration of each file sync.
@@ -485,6 +496,34 @@ impl Disk for MemDisk {
                 generation,
             }) as Box<dyn DiskFile>
         }))
+    }
+
+    fn read_direct(&self, reads: &mut Vec<DirectRead>) {
+        let mut state = self.lock_state();
+        if state.hold_reads {
+            state.held_reads.append(reads);
+        }
+        drop(state);
+        for read in reads.drain(..) {
+            read.complete(|extent| self.read_blocking(extent, Duration::ZERO));
+        }
+    }
+
+    fn read_blocking(&self, extent: Extent, _timeout: Duration) -> io::Result<Bytes> {
+        let (mut state, path) = (self.lock_state(), extent.file.path());
+        let id = *state.names.get(path).ok_or_else(|| not_found(path))?;
+        if state.hold_reads {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        if state.refuse_opening {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        if state.denied.contains(&id) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let content = &state.inodes.entry(id).or_default().current;
+        let rest = content.get(extent.offset as usize..).unwrap_or_default();
+        Ok(Bytes::copy_from_slice(&rest[..extent.len.min(rest.len())]))
     }
 
     fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()> {

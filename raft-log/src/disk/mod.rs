@@ -15,7 +15,7 @@
 //!   and retrying `sync` guarantees nothing. The caller must no longer trust that file's cached
 //!   pages.
 //!
-//! Every method is asynchronous so that the simulator can advance time during the call.
+//! Methods are asynchronous so that the simulator can advance time during a call.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -23,11 +23,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::log::FULL_RETRY;
 
+#[cfg(not(madsim))]
+mod aio;
+#[cfg(not(madsim))]
+mod direct;
+mod extent;
 mod mem;
 mod pacer;
 #[cfg(not(madsim))]
@@ -40,6 +46,7 @@ mod std_disk;
 pub(crate) mod threads;
 mod writeback;
 
+pub use extent::{DirectFile, DirectRead, Extent, OnRead};
 pub use mem::{Crash, MemDisk};
 pub use pacer::{Job, Pacer};
 #[cfg(not(madsim))]
@@ -141,6 +148,24 @@ pub trait Disk: Send + Sync + 'static {
     fn pacer(&self) -> &Pacer;
 
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>>;
+
+    /// Takes all of `reads` and starts them, without blocking. They bypass the page cache if
+    /// possible, and complete in any order, possibly during this call. The caller bounds their
+    /// number and size.
+    fn read_direct(&self, reads: &mut Vec<DirectRead>);
+
+    /// Performs one direct read, and blocks the thread meanwhile.
+    ///
+    /// # Errors
+    /// Returns any disk error, or `TimedOut` after `timeout`.
+    fn read_blocking(&self, extent: Extent, timeout: Duration) -> io::Result<Bytes>;
+
+    /// Returns a future that completes `work`, and that any thread can poll without blocking. A real
+    /// disk moves `work` to its own threads, which have no timers, and finishes it even if the
+    /// future is dropped.
+    fn offload(&self, work: DiskFuture<'static, ()>) -> DiskFuture<'static, ()> {
+        work
+    }
 
     /// Renames a file, replacing `to` atomically. Durable after [`Disk::sync_dir`].
     fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()>;

@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -13,8 +14,8 @@ use rustix::io::{pwritev, retry_on_intr};
 use super::replace::replace_file;
 use super::threads::{POOL, Pool};
 use super::{
-    DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Pacer, Parts, with_suffix,
-    write_back_parts,
+    DirEntry, DirectRead, Disk, DiskFile, DiskFuture, DiskLock, Extent, GONE, OpenMode, Pacer,
+    Parts, with_suffix, write_back_parts,
 };
 
 /// The block of zeros written at a time during preallocation.
@@ -87,7 +88,7 @@ where
 }
 
 /// Maps the errors with which devices and file systems report corruption to `InvalidData`.
-fn read_error(error: io::Error) -> io::Error {
+pub(super) fn read_error(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(libc::EIO | libc::EBADMSG) => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => error,
@@ -96,7 +97,7 @@ fn read_error(error: io::Error) -> io::Error {
 
 /// Adds `path` to the error, because OS error messages do not name the file. Running out of file
 /// descriptors is mapped to `QuotaExceeded`, since it is transient like a full disk.
-fn at<T>(path: &Path, result: io::Result<T>) -> io::Result<T> {
+pub(super) fn at<T>(path: &Path, result: io::Result<T>) -> io::Result<T> {
     const NO_DESCRIPTORS: [i32; 2] = [23, 24]; // ENFILE and EMFILE
     result.map_err(|e| {
         let kind = match e.raw_os_error() {
@@ -318,6 +319,22 @@ impl Disk for StdDisk {
                 file,
                 path: Arc::new(path),
             }) as Box<dyn DiskFile>)
+        })
+    }
+
+    fn read_direct(&self, reads: &mut Vec<DirectRead>) {
+        super::aio::submit(reads);
+    }
+
+    fn read_blocking(&self, extent: Extent, timeout: Duration) -> io::Result<Bytes> {
+        super::direct::read_blocking(extent, timeout)
+    }
+
+    fn offload(&self, work: DiskFuture<'static, ()>) -> DiskFuture<'static, ()> {
+        Box::pin(async move {
+            let (done, result) = tokio::sync::oneshot::channel();
+            POOL.spawn(Box::pin(async move { drop(done.send(work.await)) }))?;
+            result.await.map_err(io::Error::other)?
         })
     }
 

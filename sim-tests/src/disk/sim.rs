@@ -3,11 +3,14 @@
 use super::core::{CrashReport, DiskCore, Inode};
 use crate::rng::Rng;
 use bytes::Bytes;
-use holdfast_raft_log::disk::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode, Pacer};
+use holdfast_raft_log::disk::{
+    DirEntry, DirectRead, Disk, DiskFile, DiskFuture, DiskLock, Extent, OpenMode, Pacer,
+};
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 /// One node's disk, which outlives the node's processes. Clones refer to the same disk.
 #[derive(Clone)]
@@ -131,12 +134,17 @@ enum Kind {
 /// tests.
 fn pass(us: u64) -> impl Future<Output = ()> + Send {
     #[cfg(madsim)]
-    return madsim::time::sleep(std::time::Duration::from_micros(us));
+    return madsim::time::sleep(Duration::from_micros(us));
     #[cfg(not(madsim))]
     {
         let _ = us;
         std::future::ready(())
     }
+}
+
+fn read_extent(core: &DiskCore, extent: &Extent) -> io::Result<Bytes> {
+    let inode = core.open(extent.file.path())?;
+    Ok(core.read_at(inode, extent.offset, extent.len)?.into())
 }
 
 fn dead() -> io::Error {
@@ -252,6 +260,29 @@ impl Disk for SimDisk {
                 path: path.to_path_buf(),
             }) as Box<dyn DiskFile>)
         })
+    }
+
+    fn read_direct(&self, reads: &mut Vec<DirectRead>) {
+        for read in reads.drain(..) {
+            let extent = read.extent.clone();
+            let reading = self.op(Kind::Read, move |core| read_extent(core, &extent));
+            // Like a sync, a direct read waits for the device. Reads thus overtake each other.
+            let us = self.core().latency_us(true);
+            tokio::spawn(async move {
+                let result = reading.await;
+                pass(us).await;
+                read.complete(|_| result);
+            });
+        }
+    }
+
+    fn read_blocking(&self, extent: Extent, timeout: Duration) -> io::Result<Bytes> {
+        let mut core = self.core();
+        if Duration::from_micros(core.latency_us(false)) > timeout {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        core.admit()?;
+        read_extent(&core, &extent)
     }
 
     fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()> {

@@ -1,0 +1,272 @@
+//! Random reads that bypass the page cache, for [`StdDisk`](super::StdDisk).
+//!
+//! Small reads of open files use Linux AIO. All others use `pread` on a pool of threads: the first
+//! read of a file, because opening may block; large reads; reads that AIO has failed; and all reads
+//! where the system refuses AIO or `O_DIRECT`.
+
+use std::collections::VecDeque;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::process::{Resource, getrlimit};
+
+use super::std_disk::{at, read_error};
+use super::threads::{POOL, Pool};
+use super::{DirectFile, DirectRead, Extent};
+use crate::rt::lock;
+
+/// The alignment if the kernel reports none, as before Linux 6.1.
+const ALIGNMENT_DEFAULT: usize = 4096;
+/// Open files may use one in this many of the process's file descriptors.
+const DESCRIPTOR_SHARE: u64 = 8;
+const OPEN_FILES_MAX: u64 = 1 << 16;
+
+static READERS: Pool = Pool::new(64, Duration::from_secs(5));
+/// The files that may be open, oldest first.
+static OPEN: Mutex<VecDeque<Weak<DirectFile>>> = Mutex::new(VecDeque::new());
+
+#[derive(Debug)]
+pub(super) struct Descriptor {
+    pub file: File,
+    /// The required alignment of offsets, lengths and buffers. It is 1 without `O_DIRECT`.
+    pub alignment: usize,
+}
+
+impl Descriptor {
+    fn direct(path: &Path) -> io::Result<Descriptor> {
+        let mut options = OpenOptions::new();
+        let file = options.read(true).custom_flags(libc::O_DIRECT).open(path)?;
+        let alignment = match statx(&file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) {
+            Ok(it) if it.stx_mask & StatxFlags::DIOALIGN.bits() != 0 => {
+                it.stx_dio_offset_align.max(it.stx_dio_mem_align) as usize
+            }
+            _ => ALIGNMENT_DEFAULT,
+        };
+        match alignment {
+            0 => Err(io::ErrorKind::Unsupported.into()),
+            _ => Ok(Descriptor { file, alignment }),
+        }
+    }
+
+    fn buffered(path: &Path) -> io::Result<Descriptor> {
+        File::open(path).map(|file| Descriptor { file, alignment: 1 })
+    }
+
+    fn read(&self, extent: &Extent) -> io::Result<Bytes> {
+        let mut buffer = Buffer::new(extent, self.alignment);
+        let mut filled = 0;
+        // An unaligned result means that the file ends there.
+        while filled < buffer.needed && filled.is_multiple_of(self.alignment) {
+            let offset = buffer.offset + filled as u64;
+            match self.file.read_at(&mut buffer.blocks()[filled..], offset) {
+                Ok(0) => break,
+                Ok(bytes) => filled += bytes,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(read_error(error)),
+            }
+        }
+        Ok(buffer.finish(filled))
+    }
+}
+
+/// Aligned memory for the blocks that contain an extent.
+pub(super) struct Buffer {
+    memory: Vec<u8>,
+    /// The start of the first block, in `memory` and in the file.
+    start: usize,
+    pub offset: u64,
+    /// The start and the end of the extent, relative to the first block.
+    skipped: usize,
+    pub needed: usize,
+}
+
+impl Buffer {
+    pub fn new(extent: &Extent, alignment: usize) -> Buffer {
+        let skipped = (extent.offset % alignment as u64) as usize;
+        let needed = skipped + extent.len;
+        let len = needed.next_multiple_of(alignment);
+        let mut memory = vec![0u8; len + alignment - 1];
+        let address = memory.as_ptr().addr();
+        let start = address.next_multiple_of(alignment) - address;
+        memory.truncate(start + len);
+        Buffer {
+            memory,
+            start,
+            offset: extent.offset - skipped as u64,
+            skipped,
+            needed,
+        }
+    }
+
+    pub fn blocks(&mut self) -> &mut [u8] {
+        &mut self.memory[self.start..]
+    }
+
+    /// Returns the part of the extent that is within the first `filled` bytes of the blocks.
+    pub fn finish(self, filled: usize) -> Bytes {
+        let end = filled.clamp(self.skipped, self.needed);
+        Bytes::from(self.memory).slice(self.start + self.skipped..self.start + end)
+    }
+}
+
+/// Closes the oldest open file, once its reads have ended. Returns whether there was one.
+fn close_oldest() -> bool {
+    loop {
+        let Some(oldest) = lock(&OPEN).pop_front() else {
+            return false;
+        };
+        if let Some(file) = oldest.upgrade() {
+            file.close();
+            return true;
+        }
+    }
+}
+
+fn keep_open(file: &Arc<DirectFile>, descriptor: Descriptor) {
+    let replaced = lock(&file.descriptor).replace(Arc::new(descriptor));
+    if replaced.is_some() {
+        return;
+    }
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let mut open = lock(&OPEN);
+    open.push_back(Arc::downgrade(file));
+    let is_full = open.len() as u64 > (limit / DESCRIPTOR_SHARE).min(OPEN_FILES_MAX);
+    drop(open);
+    if is_full {
+        close_oldest();
+    }
+}
+
+fn open_and_read(extent: &Extent, open: fn(&Path) -> io::Result<Descriptor>) -> io::Result<Bytes> {
+    let is_exhausted =
+        |e: &io::Error| matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE));
+    let descriptor = match open(extent.file.path()) {
+        Err(error) if is_exhausted(&error) && close_oldest() => open(extent.file.path())?,
+        opened => opened?,
+    };
+    let bytes = descriptor.read(extent)?;
+    keep_open(&extent.file, descriptor);
+    Ok(bytes)
+}
+
+fn read(extent: Extent) -> io::Result<Bytes> {
+    use io::ErrorKind::{InvalidInput, Unsupported};
+    let descriptor = lock(&extent.file.descriptor).clone();
+    let result = match descriptor {
+        Some(descriptor) => descriptor.read(&extent),
+        None => open_and_read(&extent, Descriptor::direct),
+    };
+    let result = result.or_else(|error| match error.kind() {
+        InvalidInput | Unsupported => open_and_read(&extent, Descriptor::buffered),
+        _ => Err(error),
+    });
+    at(extent.file.path(), result)
+}
+
+/// Performs a read with `pread` on another thread.
+pub(super) fn read_on_pool(request: DirectRead) {
+    // A refused job is dropped, so the request must stay reachable from here.
+    let kept = Arc::new(Mutex::new(Some(request)));
+    let given = kept.clone();
+    let started = READERS.run(Box::new(move || {
+        let request = lock(&given).take();
+        if let Some(request) = request {
+            request.complete(read);
+        }
+    }));
+    if let Err(error) = started
+        && let Some(request) = lock(&kept).take()
+    {
+        request.complete(|_| Err(error));
+    }
+}
+
+pub(super) fn read_blocking(extent: Extent, timeout: Duration) -> io::Result<Bytes> {
+    let file = extent.file.clone();
+    let (done, result) = mpsc::sync_channel(1);
+    // In this pool, the read does not queue behind the asynchronous ones.
+    POOL.run(Box::new(move || drop(done.send(read(extent)))))?;
+    let timed_out = |_| at(file.path(), Err(io::ErrorKind::TimedOut.into()));
+    result.recv_timeout(timeout).unwrap_or_else(timed_out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Disk, StdDisk};
+
+    fn extent(file: &Arc<DirectFile>, offset: usize, len: usize) -> Extent {
+        Extent {
+            file: file.clone(),
+            offset: offset as u64,
+            len,
+        }
+    }
+
+    /// The batch is larger than the AIO queue, and its last reads cross the end of the file.
+    #[test]
+    fn unaligned_reads_return_their_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let content = Vec::from_iter((0..30_001).map(|n| (n % 251) as u8));
+        std::fs::write(&path, &content).unwrap();
+        let file = DirectFile::new(path.clone());
+        let check = || {
+            let (done, results) = mpsc::channel();
+            let mut reads = Vec::from_iter((0..320).map(|n| {
+                let done = done.clone();
+                DirectRead {
+                    extent: extent(&file, n * 97, n * 5),
+                    done: Box::new(move |result| {
+                        done.send((n, result)).unwrap();
+                        None
+                    }),
+                }
+            }));
+            StdDisk::new().read_direct(&mut reads);
+            for (n, result) in results.iter().take(320) {
+                let [start, end] = [n * 97, n * 102].map(|at| at.min(content.len()));
+                assert_eq!(result.unwrap(), content[start..end], "read {n}");
+            }
+        };
+        check();
+        assert!(lock(&file.descriptor).is_some());
+        check();
+        // The device refuses this alignment, so reads fall back to the page cache.
+        if let Ok(direct) = Descriptor::direct(&path) {
+            keep_open(
+                &file,
+                Descriptor {
+                    alignment: 2,
+                    ..direct
+                },
+            );
+        }
+        check();
+        assert!(close_oldest());
+        check();
+    }
+
+    #[test]
+    fn a_blocking_read_ends_at_its_deadline() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = DirectFile::new(dir.path().join("missing"));
+        let error = |timeout| read_blocking(extent(&file, 0, 1), timeout).unwrap_err();
+        let stall = lock(&file.descriptor);
+        assert_eq!(
+            error(Duration::from_millis(1)).kind(),
+            io::ErrorKind::TimedOut
+        );
+        drop(stall);
+        assert_eq!(
+            error(Duration::from_secs(600)).kind(),
+            io::ErrorKind::NotFound
+        );
+    }
+}
