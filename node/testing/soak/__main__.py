@@ -57,6 +57,7 @@ def _parse() -> argparse.Namespace:
     add("--rate", type=positive, default=200, help="operations per second (%(default)s)")
     add("--fault-interval", type=duration, default="15s", help="time between faults (%(default)s)")
     add("--ports", type=port_range, default="22000-22199", help="ports to try (%(default)s)")
+    add("--tiering", action="store_true", help="keep the values on disk")
     add("--judge", type=Path, metavar="CSV", help="only judge and draw the samples of a run")
     options = parser.parse_args()
     if options.judge and not options.judge.is_file():
@@ -93,7 +94,7 @@ def _soak(options: argparse.Namespace) -> Verdict:
     csv = output / "samples.csv"
     log(
         f".ci/soak --seed {options.seed} --duration {options.duration}s --rate {options.rate} "
-        f"--fault-interval {options.fault_interval}s, in {output}"
+        f"--fault-interval {options.fault_interval}s{' --tiering' * options.tiering}, in {output}"
     )
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
@@ -101,7 +102,8 @@ def _soak(options: argparse.Namespace) -> Verdict:
     launcher = Launcher(binary, output, secrets.token_hex(16))
     retention_s = max(RETENTION_S_MIN, min(options.duration // 4, RETENTION_S_MAX))
     try:
-        with closing(Run(Cluster(launcher, options.ports, retention_s), options.seed)) as run:
+        cluster = Cluster(launcher, options.ports, retention_s, options.tiering)
+        with closing(Run(cluster, options.seed)) as run:
             run.start(options.rate, csv)
             run.inject_faults(options.duration, options.fault_interval)
             run.finish()

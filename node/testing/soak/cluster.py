@@ -5,6 +5,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from . import tiering
 from .failure import Failure, wait_until
 from .process import Launcher, Process
 from .resp import HOST
@@ -63,14 +64,16 @@ class Shard:
 
 
 class Cluster:
-    def __init__(self, launcher: Launcher, ports: range, retention_s: int) -> None:
+    def __init__(self, launcher: Launcher, ports: range, retention_s: int, is_tiered: bool) -> None:
         self.launcher = launcher
         self.processes: list[Process] = []
         self._ports = _free_ports(ports)
+        self.is_tiered = is_tiered
+        data = DIRECTIVES | (tiering.DIRECTIVES if is_tiered else {})
         self.shards = [
             Shard(
-                self.add_server(f"data-{name}1", DIRECTIVES),
-                self.add_server(f"data-{name}2", DIRECTIVES),
+                self.add_server(f"data-{name}1", data),
+                self.add_server(f"data-{name}2", data),
                 self.add_server(f"witness-{name}", {**DIRECTIVES, "witness": "yes"}),
             )
             for name in "ab"

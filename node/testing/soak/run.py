@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from . import audit, samples
+from . import audit, samples, tiering
 from .client import Client, Profile, Traffic
 from .cluster import Cluster
 from .failure import Failure, wait_until
@@ -54,6 +54,9 @@ class Run:
             self._spawn(client.name, partial(client.run, rate))
         for impatient in self._impatient:
             self._spawn(impatient.name, partial(impatient.run, self._traffic.stop))
+        if self._cluster.is_tiered:
+            for node in self._cluster.data_nodes:
+                self._spawn(f"spill-{node.name}", partial(tiering.spill, node, self._traffic.stop))
         self._spawn("sampler", partial(samples.record, csv, self._cluster.processes, self._traffic))
         log("the cluster is healthy, and the clients have started")
 
@@ -106,6 +109,9 @@ class Run:
             log(f"{proxy.name} has the model's {audit.compare_with_model(proxy, groups)} keys")
         audit.compare_replicas(cluster)
         log("the replicas equal their primaries")
+        if cluster.is_tiered:
+            for shard in cluster.shards:
+                log(tiering.check(shard.permanent.name, shard.permanent.info("ext_storage")))
         restored = audit.restore_archive(cluster)
         log(
             f"the restored archive has the model's {audit.compare_with_model(restored, groups)} keys"
