@@ -19,6 +19,7 @@ mod replication;
 mod reshard;
 mod search;
 mod support;
+mod tiering;
 mod types;
 
 use std::process::ExitCode;
@@ -42,6 +43,13 @@ const PARTS: &[Parts] = &[
     ("cloud/writes", cloud::writes),
     ("cloud/stalls", cloud::stalls),
     ("cloud/snapshots", cloud::snapshots),
+    ("tiering/reads", tiering::reads),
+    ("tiering/writes", tiering::writes),
+    ("tiering/hot", tiering::hot),
+    ("tiering/off", tiering::off),
+    ("tiering/latency", tiering::latency),
+    ("tiering/restart", tiering::restart),
+    ("tiering/catchup", tiering::catch_up),
     ("large/set", large::rates::durable_set),
     ("large/restart large/pause", large::keys::measure),
     (

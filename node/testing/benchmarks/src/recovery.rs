@@ -1,14 +1,13 @@
 //! How fast a node replays its log at startup, and how much memory a witness uses in a shard with a
 //! large data set.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::harness::Client;
 use crate::support::process::resident_bytes;
 use crate::support::report::{Metric, Report};
 use crate::support::servers::new_cluster;
-use crate::support::{pipe, setting, until};
+use crate::support::{file_bytes, pipe, setting, until};
 
 const METHOD: &str = "Values of 1 KiB.";
 
@@ -22,7 +21,7 @@ pub fn log(report: &mut Report) {
     cluster.wait_healthy();
     fill(port);
     cluster.kill(node);
-    let gib = size_of(cluster.node_dir(node)) as f64 / f64::from(1 << 30);
+    let gib = file_bytes(cluster.node_dir(node)) as f64 / f64::from(1 << 30);
     let begin = Instant::now();
     cluster.spawn(node);
     until(|| {
@@ -55,11 +54,4 @@ fn fill(port: u16) {
     pipe::send_all(port, 200, 0..keys, |pipe, n| {
         pipe.push(&[b"SET", format!("key:{n}").as_bytes(), &[b'v'; 1024]]);
     });
-}
-
-fn size_of(path: &Path) -> u64 {
-    match std::fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|it| size_of(&it.path())).sum(),
-        Err(_) => path.metadata().expect("a file").len(),
-    }
 }

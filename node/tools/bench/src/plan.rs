@@ -6,7 +6,7 @@ use std::time::Duration;
 use holdfast_client::Target;
 
 use crate::named::{self, Preload};
-use crate::random::Distribution;
+pub use crate::random::Distribution;
 use crate::sizes::Sizes;
 
 /// How commands are paced.

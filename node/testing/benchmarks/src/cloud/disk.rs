@@ -1,11 +1,11 @@
 //! Starts servers on the modelled disks of `disk.c`, and controls those disks.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::process::Command;
 use std::time::Duration;
 
 use crate::support::harness::Cluster;
+use crate::support::preload;
 
 pub const SYNC: Duration = Duration::from_millis(1);
 /// The transfer time of one byte: 125 MB/s.
@@ -49,7 +49,6 @@ pub fn transfer_time(bytes: u64) -> Duration {
 /// Starts each node on its own disk.
 pub fn start_all(cluster: &mut Cluster) -> Vec<Disk> {
     let dir = cluster.dir().to_owned();
-    fs::write(dir.join("disk.c"), include_str!("disk.c")).expect("write the disk model");
     let constants = [
         ("SYNC", SYNC),
         ("BYTE", BYTE),
@@ -57,23 +56,13 @@ pub fn start_all(cluster: &mut Cluster) -> Vec<Disk> {
         ("BURST_BYTE", BURST_BYTE),
         ("STALL_PERIOD", STALL_PERIOD),
     ];
-    let status = Command::new("cc")
-        .args("-O2 -Wall -shared -fPIC -pthread -o disk.so disk.c -ldl".split(' '))
-        .args(constants.map(|(name, time)| format!("-D{name}_NS={}", time.as_nanos())))
-        .current_dir(&dir)
-        .status();
-    assert!(
-        status.is_ok_and(|it| it.success()),
-        "`cc` cannot compile the disk model"
-    );
+    let library = preload::compile(&dir, include_str!("disk.c"), &constants);
     let disks = Vec::from_iter(cluster.nodes().map(|node| {
         let path = dir.join(format!("disk-{}", node.0));
         let state = File::create_new(&path).expect("create the disk's state");
         state.set_len(4096).expect("one page");
         let mut command = cluster.command(node);
-        command
-            .env("LD_PRELOAD", dir.join("disk.so"))
-            .env("MODEL_DISK", path);
+        command.env("LD_PRELOAD", &library).env("MODEL_DISK", path);
         cluster.spawn_by(node, command);
         Disk(state)
     }));

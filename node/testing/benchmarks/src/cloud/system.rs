@@ -5,16 +5,15 @@ use std::time::{Duration, Instant};
 
 use holdfast_bench::plan::{Load, Pace, Plan};
 use holdfast_bench::run::Outcome;
-use holdfast_resp::reply::Reply;
 
 use super::disk::{self, Disk, Field};
 use crate::append_only::rewrite_once;
 use crate::durable::links::{Store, plan_holdfast};
 use crate::durable::relay;
-use crate::support::harness::client::{encode, words};
+use crate::support::harness::client::encode;
 use crate::support::harness::{Cluster, NodeRef};
-use crate::support::servers::{STANDALONE, connect, wait_linked, wait_streaming};
-use crate::support::{isolation, load, until};
+use crate::support::servers::{STANDALONE, connect, take_snapshot, wait_linked, wait_streaming};
+use crate::support::{isolation, load};
 
 pub const ROUND_TRIP: Duration = Duration::from_millis(1);
 
@@ -163,16 +162,7 @@ impl System {
         let mut client = connect(self.port(role));
         let (begin, before) = (Instant::now(), self.disk(role).get(Field::Bytes));
         if self.is_holdfast {
-            let index = client.info("durability", "durability_log_applied");
-            let request = format!("HOLDFAST LOG SNAPSHOT SINCE {}", index.expect("a log"));
-            until(|| match client.run(&request) {
-                error @ Reply::Error(_) => {
-                    let error = words(&error);
-                    assert!(error.starts_with("TRYAGAIN"), "{request}: {error}");
-                    false
-                }
-                _ => true,
-            });
+            take_snapshot(&mut client);
         } else {
             rewrite_once(&mut client, || {});
         }

@@ -9,7 +9,7 @@ use crate::support::data_sets::{key, text};
 use crate::support::harness::client::encode;
 use crate::support::harness::{Cluster, NodeRef};
 use crate::support::probe::{Probe, during};
-use crate::support::process::cpu_time;
+use crate::support::process::{cpu_time, wait_idle};
 use crate::support::report::Report;
 use crate::support::servers::{standalone, valkey_server};
 use crate::support::{is_wanted, progress, scaled};
@@ -79,15 +79,6 @@ fn restarts(server: &mut Server) {
         &ratio,
         "at most 0.4",
     );
-}
-
-/// Waits until background work such as a snapshot has ended, because the nodes share the cores.
-fn wait_idle(pid: u32) {
-    wait("a node to become idle", || {
-        let before = cpu_time(pid);
-        sleep(Duration::from_millis(500));
-        cpu_time(pid) - before < Duration::from_millis(50)
-    });
 }
 
 /// Starts a node, and prints and returns the time until it is ready and has all keys.

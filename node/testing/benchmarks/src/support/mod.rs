@@ -4,6 +4,7 @@ pub mod data_sets;
 pub mod isolation;
 pub mod load;
 pub mod pipe;
+pub mod preload;
 pub mod probe;
 pub mod process;
 pub mod report;
@@ -12,7 +13,7 @@ pub mod setup;
 
 pub use holdfast_testkit::harness;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub const WARM_UP: Duration = Duration::from_millis(300);
@@ -23,6 +24,15 @@ pub fn output_dir() -> PathBuf {
     let dir = holdfast_testkit::tools::workspace().join("target/bench");
     std::fs::create_dir_all(&dir).expect("create the output directory");
     dir.canonicalize().expect("just made")
+}
+
+/// Returns the size of a file, or of all files below a directory.
+pub fn file_bytes(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|it| file_bytes(&it.path())).sum(),
+        // A running server may have removed the file.
+        Err(_) => path.metadata().map_or(0, |it| it.len()),
+    }
 }
 
 /// Returns whether a command-line argument names `part` or its group.

@@ -19,6 +19,25 @@ pub fn cpu_time(pid: u32) -> Duration {
     holdfast_bench::server::stat(&stat).expect("two CPU times")
 }
 
+/// Returns how many bytes the process has read from and written to storage devices.
+pub fn disk_bytes(pid: u32) -> [f64; 2] {
+    ["read_bytes", "write_bytes"].map(|name| {
+        let field = super::setup::proc_field(&format!("{pid}/io"), name);
+        field
+            .and_then(|it| it.parse().ok())
+            .expect("I/O accounting")
+    })
+}
+
+/// Waits until background work such as a snapshot has ended.
+pub fn wait_idle(pid: u32) {
+    super::until(|| {
+        let (cpu, written) = (cpu_time(pid), disk_bytes(pid)[1]);
+        std::thread::sleep(Duration::from_millis(500));
+        cpu_time(pid) - cpu < Duration::from_millis(50) && disk_bytes(pid)[1] - written < 1e6
+    });
+}
+
 /// Returns the CPU time of a process's first thread, which in a server is the executor.
 pub fn main_thread_cpu_time(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/stat"));

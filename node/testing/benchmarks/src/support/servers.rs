@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_resp::reply::Reply;
+
+use super::harness::client::words;
 use super::harness::cluster::{TIME_LIMIT, server_program};
 use super::harness::{Client, Cluster, NodeRef};
 use super::{output_dir, until};
@@ -38,6 +41,10 @@ pub fn redis_server() -> PathBuf {
 
 pub fn redis_stack() -> PathBuf {
     path_in("HOLDFAST_REDIS_STACK").unwrap_or_else(|| "/opt/redis-stack".into())
+}
+
+pub fn kvrocks() -> PathBuf {
+    path_in("HOLDFAST_KVROCKS").unwrap_or_else(|| "kvrocks".into())
 }
 
 pub fn etcd() -> PathBuf {
@@ -88,6 +95,20 @@ pub fn connect(port: u16) -> Client {
 /// Returns whether a field of `INFO` has the given value.
 pub fn reports(client: &mut Client, section: &str, field: &str, value: &str) -> bool {
     client.info(section, field).as_deref() == Some(value)
+}
+
+/// Waits for a snapshot of all that a durable node has applied.
+pub fn take_snapshot(client: &mut Client) {
+    let index = client.info("durability", "durability_log_applied");
+    let request = format!("HOLDFAST LOG SNAPSHOT SINCE {}", index.expect("a log"));
+    until(|| match client.run(&request) {
+        error @ Reply::Error(_) => {
+            let error = words(&error);
+            assert!(error.starts_with("TRYAGAIN"), "{request}: {error}");
+            false
+        }
+        _ => true,
+    });
 }
 
 /// Waits until the replica has finished synchronizing and its link to the primary is up.

@@ -34,6 +34,7 @@ pub fn print() {
         ("baseline", path_in("HOLDFAST_BASELINE")),
         ("Valkey", Some(valkey_server())),
         ("Redis", Some(redis_server())),
+        ("Kvrocks", path_in("HOLDFAST_KVROCKS")),
         ("etcd", super::is_wanted("durable/links").then(etcd)),
     ];
     println!("| setup | |\n|---|---|");
@@ -62,7 +63,7 @@ fn version(program: &Path) -> String {
 }
 
 /// The first value of a `name: value` field in a file below `/proc`.
-fn proc_field(file: &str, name: &str) -> Option<String> {
+pub fn proc_field(file: &str, name: &str) -> Option<String> {
     let text = std::fs::read_to_string(format!("/proc/{file}")).ok()?;
     let mut fields = text.lines().filter_map(|line| line.split_once(':'));
     let (_, value) = fields.find(|(field, _)| field.trim() == name)?;
