@@ -9,6 +9,8 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use crate::app_calls::CallHandler;
+use crate::attachments::{Attachment, Attachments};
+use crate::background::sleep;
 use crate::disk::{Disk, DiskFile, Job, OpenMode, Taken};
 use crate::fetch::KeySource;
 use crate::retention::RetentionSource;
@@ -21,10 +23,11 @@ const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 pub type SnapshotTask = Pin<Box<dyn Future<Output = io::Result<Written>> + Send>>;
 
 /// Describes a snapshot file that has been written and synced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Written {
     pub(crate) last: EntryId,
     pub(crate) checksum: u32,
+    pub(crate) attached: Vec<Attachment>,
 }
 
 /// Writes a snapshot file and computes its checksum, so that a file that is later corrupted on disk
@@ -39,6 +42,7 @@ pub struct SnapshotWriter {
     is_urgent: bool,
     is_paced: bool,
     synced: u64,
+    attached: Vec<Attachment>,
     pub(crate) len: u64,
     pub(crate) checksum: u32,
 }
@@ -50,17 +54,27 @@ impl SnapshotWriter {
     /// Returns any disk error.
     pub async fn create(disk: &dyn Disk, path: &Path) -> io::Result<SnapshotWriter> {
         let file = disk.open(path, OpenMode::CreateNew).await?;
-        let (len, checksum) = (0, 0);
-        Ok(SnapshotWriter {
+        Ok(SnapshotWriter::new(disk, file))
+    }
+
+    pub(crate) fn new(disk: &dyn Disk, file: Box<dyn DiskFile>) -> SnapshotWriter {
+        SnapshotWriter {
             file,
             taken: Taken::default(),
             job: disk.pacer().begin_job(),
             is_urgent: false,
             is_paced: false,
             synced: 0,
-            len,
-            checksum,
-        })
+            attached: Vec::new(),
+            len: 0,
+            checksum: 0,
+        }
+    }
+
+    /// Adds files that the snapshot refers to. Duplicates are ignored. Release 1.0 cannot store or
+    /// receive such a snapshot, so the caller must check the group's format level.
+    pub fn attach(&mut self, attachments: impl IntoIterator<Item = Attachment>) {
+        self.attached.extend(attachments);
     }
 
     /// Sets whether the following appends omit their pauses.
@@ -96,7 +110,7 @@ impl SnapshotWriter {
                 self.file.take(parts).await?;
             }
             if let Some(pause) = pause {
-                tokio::time::sleep(pause).await;
+                sleep(pause).await;
             }
         }
         Ok(())
@@ -118,14 +132,22 @@ impl SnapshotWriter {
         self.file.sync().await
     }
 
+    /// Advises the kernel to drop the synced file from the page cache.
+    pub(crate) async fn evict(&self) {
+        let _ = self.file.evict(self.len).await;
+    }
+
     /// Syncs the file. `last` is the last entry that the snapshot covers.
     ///
     /// # Errors
     /// Returns any disk error.
     pub async fn finish(self, last: EntryId) -> io::Result<Written> {
         self.sync().await?;
-        let checksum = self.checksum;
-        Ok(Written { last, checksum })
+        Ok(Written {
+            last,
+            checksum: self.checksum,
+            attached: self.attached,
+        })
     }
 }
 
@@ -144,6 +166,10 @@ pub(crate) async fn check_free_space(file: &dyn DiskFile, bytes: u64) -> io::Res
 /// The replicated state machine. Methods are called sequentially, each after the previous call's
 /// future has resolved. A returned error stops the group, like a disk failure.
 pub trait App: Send + 'static {
+    /// Provides the directory for files that snapshots [refer to](SnapshotWriter::attach). Called
+    /// once at startup, before any state is loaded.
+    fn use_attachments(&mut self, _attachments: Attachments) {}
+
     /// Applies consecutive committed entries in order. The first entry follows the last entry of
     /// the previous call or of the last installed snapshot.
     ///
@@ -157,7 +183,8 @@ pub trait App: Send + 'static {
     ///
     /// The snapshot captures a single point in time. If the state includes uncommitted entries at
     /// that point, the task waits until they are committed. The last included entry must have been
-    /// passed to [`App::apply`] before the task completes.
+    /// passed to [`App::apply`] before the task completes. It may be the same entry as in the
+    /// previous snapshot.
     fn begin_snapshot(
         &mut self,
         path: PathBuf,
@@ -213,6 +240,7 @@ type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>
 
 /// A dyn-compatible version of [`App`].
 pub(crate) trait DynApp: Send + 'static {
+    fn use_attachments(&mut self, attachments: Attachments);
     fn apply(&mut self, entries: Vec<Committed>) -> BoxFuture<'_, ()>;
     fn begin_snapshot<'a>(&'a mut self, path: &'a Path) -> BoxFuture<'a, SnapshotTask>;
     fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> BoxFuture<'_, ()>;
@@ -222,6 +250,10 @@ pub(crate) trait DynApp: Send + 'static {
 }
 
 impl<A: App> DynApp for A {
+    fn use_attachments(&mut self, attachments: Attachments) {
+        App::use_attachments(self, attachments);
+    }
+
     fn apply(&mut self, entries: Vec<Committed>) -> BoxFuture<'_, ()> {
         Box::pin(App::apply(self, entries))
     }

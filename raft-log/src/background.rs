@@ -47,6 +47,15 @@ where
     work.await
 }
 
+/// Waits for `time`. On a thread without a runtime, this blocks, as disk operations do.
+pub(crate) async fn sleep(time: std::time::Duration) {
+    #[cfg(not(madsim))]
+    if tokio::runtime::Handle::try_current().is_err() {
+        return std::thread::sleep(time);
+    }
+    tokio::time::sleep(time).await;
+}
+
 /// Gives this thread the main thread's priority. It may have inherited a higher one from the thread
 /// that runs the Raft groups.
 #[cfg(not(madsim))]

@@ -50,6 +50,7 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     rt::spawn(confirm(core.clone()));
     rt::spawn(forget_promises(core.clone()));
     rt::spawn(watch_disk(core.clone()));
+    rt::spawn(core.snapshots.attachments().clone().remove_until_closed());
 }
 
 /// Spawns the remaining tasks, once the `App` has loaded its state. Until then, a data node does

@@ -58,6 +58,7 @@
 //! - `raft`: openraft's types, and the [fence](LeadershipId) that prevents gaps between proposals.
 //!   `rt`: openraft's runtime.
 //! - `sm`, `snapshots`: the openraft state machine and the snapshot files.
+//! - `attachments`: immutable files that successive snapshots share.
 //! - `retention`: entries and snapshots that are kept for readers of the log.
 //! - `group`: the group handle, the state shared by its tasks, and the voting rules.
 //! - `net`, `server`: the RPC client and server. Entries are pipelined over one stream per member.
@@ -147,6 +148,7 @@ pub mod injected_bugs;
 mod acks;
 mod app;
 mod app_calls;
+mod attachments;
 mod background;
 #[cfg(not(madsim))]
 mod channel;
@@ -200,6 +202,9 @@ pub mod watch;
 
 pub use app::{App, NoApp, SnapshotTask, SnapshotWriter, Written};
 pub use app_calls::{CallHandler, Caller};
+pub use attachments::{
+    Attachment, AttachmentMeta, AttachmentReader, AttachmentWriter, Attachments,
+};
 pub use background::on_thread;
 pub use clock::{Clock, Moment};
 pub use error::{ChangeError, ProposeError, ReadError, StartError};

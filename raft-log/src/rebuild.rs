@@ -62,6 +62,8 @@ pub struct Survivor {
     pub committed: Option<EntryId>,
     /// The last entry covered by the node's snapshot.
     pub snapshot: Option<EntryId>,
+    /// How many of the snapshot's attachments are missing or have the wrong length.
+    pub damaged_attachments: usize,
     /// The reason why this directory was barred from the shard, if it was, for example because
     /// other members found it to be a stale copy.
     pub ended: Option<String>,
@@ -151,6 +153,7 @@ async fn find(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StartError> {
         last: last.as_ref().map(EntryId::from),
         committed: state.committed.as_ref().map(EntryId::from),
         snapshot: covered.as_ref().map(EntryId::from),
+        damaged_attachments: snapshots.current().map_or(0, |it| it.damaged_attachments()),
         ended: why_ended(&**disk, dir).await?,
     };
     Ok(Found {
@@ -595,6 +598,7 @@ mod tests {
         };
         let lacks = |last, committed| {
             let found = Survivor {
+                damaged_attachments: 0,
                 shard: ShardId([7; 20]),
                 node: ME,
                 role: Role::Data,

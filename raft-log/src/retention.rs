@@ -50,13 +50,24 @@ impl Core {
             return Some(floor);
         };
         let snapshots: Vec<u64> = self.snapshots.all().iter().map(Stored::index).collect();
-        let bases = undo_bases(&snapshots, &wanted.undoable, floor);
+        let mut bases = undo_bases(&snapshots, &wanted.undoable, floor);
+        if !bases.is_empty() && self.is_garbage_in_the_way().await {
+            bases.clear();
+        }
         self.snapshots.keep(&bases).await;
         // A reader may be in the middle of a write that spans entries, so keep some before it.
         let margin = self.config.log_bytes_keep.min(target_bytes / 2);
         let before = |index| self.log.purge_point_retaining(index, margin).unwrap_or(0);
         let read = wanted.after.map(|index| before(index).max(floor));
         bases.into_iter().chain(read).min()
+    }
+
+    /// Returns whether new attachments need the space of those that only snapshots hold.
+    async fn is_garbage_in_the_way(&self) -> bool {
+        let attachments = self.snapshots.attachments();
+        let needed = attachments.disk_bytes() / 8 + 4 * self.config.segment_bytes;
+        attachments.snapshot_only_bytes() > 0
+            && matches!(attachments.room().await, Ok(Some(room)) if room < needed)
     }
 
     /// Returns whether the disk may lack the space for the next snapshot and segments.

@@ -6,7 +6,10 @@
 //! damaged segment or snapshot, and `crate::drive` replaces it: a data node writes a new snapshot
 //! from memory and compacts the log, and a witness restarts its group for a
 //! [repair](crate::repair). A file that cannot be opened counts as damaged, because the member could
-//! not restart with it.
+//! not restart with it. The application repairs a damaged
+//! [attachment](crate::attachments).
+
+mod attachments;
 
 use std::io;
 use std::path::Path;
@@ -123,6 +126,7 @@ pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counte
 pub async fn run(core: Arc<Core>) {
     let mut pause = core.config.scrub_pause;
     let (schedule, gap) = (core.server.scrub_counters(), pause / PASSES_PER_PAUSE);
+    let mut cycle = attachments::Cycle::default();
     while core.rest(pause).await && core.rest(schedule.reserve_pass(Instant::now(), gap)).await {
         let began = Instant::now();
         if core.scrubs() {
@@ -136,6 +140,9 @@ pub async fn run(core: Arc<Core>) {
             }
         }
         pause = (began.elapsed() * IDLE_FACTOR).max(core.config.scrub_pause);
+        let paused = Instant::now();
+        cycle.advance(&core, pause).await;
+        pause = pause.saturating_sub(paused.elapsed());
     }
 }
 

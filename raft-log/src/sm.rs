@@ -379,7 +379,10 @@ mod tests {
             ..SnapshotMeta::default()
         };
         let checksum = crc32c::crc32c(b"state");
-        snapshots.complete(meta, path, checksum).await.unwrap()
+        snapshots
+            .complete(meta, path, checksum, Default::default())
+            .await
+            .unwrap()
     }
 
     /// A leader's snapshot must be adopted only after the truncation of an earlier leader's entries

@@ -4,12 +4,15 @@
 //! `snapshots/current` names the current snapshot. It is replaced atomically once the snapshot file
 //! is durable. Any other file that is not kept is a leftover, and is removed at startup.
 //! `current` contains a `SnapshotHeader` of the Raft protocol, followed by its 4-byte crc32c.
+//! The header also lists the snapshot's [attachments](crate::attachments).
 //!
 //! A witness compacts its log without having any application state. openraft compacts only up to a
 //! snapshot, so a witness uses a *marker* instead: a `current` without a snapshot file. A marker is
 //! never sent or installed.
 
 mod kept;
+#[cfg(all(test, not(madsim)))]
+mod tests;
 mod verify;
 
 use std::collections::BTreeMap;
@@ -22,6 +25,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_proto::Message;
 use holdfast_proto::raft::SnapshotHeader;
 
+use crate::attachments::{AttachmentMeta, Attachments, List, Staging};
 use crate::disk::{self, Disk};
 use crate::error::StartError;
 use crate::log::{is_quarantined, quarantine, remove_quarantined};
@@ -34,13 +38,14 @@ use crate::types::{EntryId, SnapshotInfo};
 
 const DIR: &str = "snapshots";
 const CURRENT: &str = "current";
-const CURRENT_MAX: u64 = 1 << 20;
+const CURRENT_MAX: u64 = (1 << 20) + List::ENCODED_MAX as u64;
 /// Suffix of snapshot file names, after the file's number.
 const SUFFIX: &str = ".snapshot";
 /// Error text for a snapshot that ends before the log begins.
 const HAS_GAP: &str = "the log was compacted past the snapshot in this directory, as happens when \
      a running node's directory is copied. Part of the data is gone. If this directory is all \
-     that is left, keep it: a .snapshot file is an RDB file";
+     that is left, keep it: a .snapshot file is an RDB file, except that with tiering it also \
+     needs the directory 'attachments'";
 
 /// A handle to a snapshot. On a witness it may be only a log position, without a file. The file is
 /// removed once a newer snapshot has replaced it and the last clone has been dropped.
@@ -55,6 +60,9 @@ pub struct File {
     pub len: u64,
     /// crc32c of the content. `None` if an early version wrote the file.
     pub(crate) checksum: Option<u32>,
+    pub(crate) attached: List,
+    /// Whether the snapshot should be written again, even without new entries.
+    outdated: AtomicBool,
     /// Whether the content read back differs from what was written.
     damaged: AtomicBool,
     /// The snapshot store to notify when the file is no longer used.
@@ -66,6 +74,10 @@ pub struct File {
 }
 
 impl File {
+    pub fn mark_outdated(&self) {
+        self.outdated.store(true, Ordering::Relaxed);
+    }
+
     /// Returns whether `checksum`, computed over the whole file, matches. If not, marks the file as
     /// damaged.
     pub fn check(&self, checksum: u32) -> bool {
@@ -79,8 +91,10 @@ impl File {
 
 impl Drop for File {
     fn drop(&mut self) {
-        if !self.in_doubt.load(Ordering::Relaxed) {
-            self.home.lock().unused.push(self.path.clone());
+        let mut state = self.home.lock();
+        match self.in_doubt.load(Ordering::Relaxed) {
+            true => state.in_doubt.push(std::mem::take(&mut self.attached)),
+            false => state.unused.push(self.path.clone()),
         }
     }
 }
@@ -124,12 +138,30 @@ impl Stored {
         self.file.as_ref().map_or(0, |file| file.len)
     }
 
+    pub fn attached_bytes(&self) -> u64 {
+        self.file.as_ref().map_or(0, |file| file.attached.bytes())
+    }
+
+    pub fn total_bytes(&self) -> u64 {
+        self.bytes() + self.attached_bytes()
+    }
+
+    pub fn damaged_attachments(&self) -> usize {
+        let files = self.file.iter().flat_map(|file| file.attached.files());
+        files.filter(|it| it.is_damaged()).count()
+    }
+
     pub fn index(&self) -> u64 {
         self.meta.last_log_id.map_or(0, |id| id.index)
     }
 
-    /// Returns whether the file is damaged. A snapshot with the same last index may then replace
-    /// it.
+    /// Returns whether a snapshot with the same last index may replace this one.
+    pub fn needs_rewrite(&self) -> bool {
+        let file = self.file.as_ref();
+        self.is_damaged() || file.is_some_and(|file| file.outdated.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the snapshot's own file is damaged.
     pub fn is_damaged(&self) -> bool {
         let file = self.file.as_ref();
         file.is_some_and(|file| file.damaged.load(Ordering::Relaxed))
@@ -137,6 +169,8 @@ impl Stored {
 }
 
 struct Inner {
+    attachments: Attachments,
+    staging: Staging,
     state: Mutex<State>,
     /// Held while `current` is being replaced.
     adopting: tokio::sync::Mutex<()>,
@@ -150,6 +184,8 @@ struct State {
     /// Whether the store is closed, after which no snapshot is adopted.
     is_closed: bool,
     unused: Vec<PathBuf>,
+    /// Attachments that `current` may list until it is next replaced. See [`File::in_doubt`].
+    in_doubt: Vec<List>,
     /// The number of the next file, higher than any found at startup.
     next: u64,
 }
@@ -181,7 +217,11 @@ impl Snapshots {
         // The previous process may have been killed between a rename and its sync. `current` must
         // be durable before the log is compacted based on it.
         disk.sync_dir(&dir).await?;
+        let attachments = Attachments::of_group(disk.clone(), group_dir);
+        let lengths = attachments.lengths().await?;
         let inner = Arc::new(Inner {
+            attachments: attachments.clone(),
+            staging: Staging::default(),
             state: Mutex::default(),
             adopting: tokio::sync::Mutex::default(),
         });
@@ -215,19 +255,15 @@ impl Snapshots {
                     }
                     None => return Err(corrupt(&file, "the snapshot is gone")),
                 }
-                let home = snapshots.inner.clone();
-                Some(Arc::new(File {
-                    path: file,
-                    len: header.len,
-                    checksum: header.checksum,
-                    damaged: AtomicBool::new(false),
-                    home,
-                    in_doubt: AtomicBool::new(false),
-                }))
+                let listed = AttachmentMeta::decode_all(&header.attachments);
+                let listed = listed.map_err(|what| corrupt(&path, what))?;
+                let attached = attachments.recover(&listed, &lengths);
+                Some(snapshots.file(file, header.len, header.checksum, attached))
             };
             named = Some(header.snapshot_id.clone());
             snapshots.inner.lock().current = Some(Stored { meta, file });
         }
+        let mut has_quarantined = false;
         for entry in disk.list(&dir).await? {
             if let Some(number) = number_of(&entry.name) {
                 let mut state = snapshots.inner.lock();
@@ -235,12 +271,39 @@ impl Snapshots {
             }
             let is_used = entry.name == CURRENT || Some(&entry.name) == named.as_ref();
             let path = dir.join(&entry.name);
+            has_quarantined |= is_quarantined(&path);
             if !is_used && !entry.is_dir && !is_quarantined(&path) {
                 snapshots.inner.lock().unused.push(path);
             }
         }
-        snapshots.recover_kept().await;
+        snapshots.recover_kept(&lengths).await;
+        attachments.note_leftovers(lengths);
+        // A quarantined snapshot is worthless without its attachments.
+        if !has_quarantined || named.is_some() {
+            attachments.release_leftovers();
+        }
         Ok(snapshots)
+    }
+
+    fn file(&self, path: PathBuf, len: u64, checksum: Option<u32>, attached: List) -> Arc<File> {
+        Arc::new(File {
+            path,
+            len,
+            checksum,
+            attached,
+            outdated: AtomicBool::new(false),
+            damaged: AtomicBool::new(false),
+            home: self.inner.clone(),
+            in_doubt: AtomicBool::new(false),
+        })
+    }
+
+    pub fn attachments(&self) -> &Attachments {
+        &self.inner.attachments
+    }
+
+    pub(crate) fn staging(&self) -> &Staging {
+        &self.inner.staging
     }
 
     /// Verifies the checksum of the current snapshot.
@@ -274,6 +337,7 @@ impl Snapshots {
     /// # Errors
     /// Fails on a disk error.
     pub async fn remove_quarantined(&self) -> io::Result<()> {
+        self.attachments().release_leftovers();
         remove_quarantined(&*self.disk, &self.dir).await
     }
 
@@ -376,22 +440,17 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub async fn complete(
+    pub(crate) async fn complete(
         &self,
         meta: SnapshotMeta,
         path: PathBuf,
         checksum: u32,
+        attached: List,
     ) -> io::Result<Stored> {
+        attached.check(self.attachments())?;
         let len = self.disk.stat(&path).await?.map_or(0, |entry| entry.len);
         self.disk.sync_dir(&self.dir).await?;
-        let file = Arc::new(File {
-            path,
-            len,
-            checksum: Some(checksum),
-            damaged: AtomicBool::new(false),
-            home: self.inner.clone(),
-            in_doubt: AtomicBool::new(false),
-        });
+        let file = self.file(path, len, Some(checksum), attached);
         Ok(Stored {
             meta,
             file: Some(file),
@@ -399,8 +458,8 @@ impl Snapshots {
     }
 
     /// Durably makes `stored` the current snapshot if it covers more entries than the existing one.
-    /// It also replaces a damaged snapshot that covers the same entries. Returns the snapshot that
-    /// is current afterwards.
+    /// It also replaces one that covers the same entries and needs a rewrite. Returns the snapshot
+    /// that is current afterwards.
     ///
     /// # Errors
     /// Fails on a disk error, or if the group has stopped.
@@ -411,7 +470,7 @@ impl Snapshots {
         }
         if let Some(current) = self.current()
             && current.meta.last_log_id >= stored.meta.last_log_id
-            && !(current.is_damaged() && current.index() == stored.index())
+            && !(current.needs_rewrite() && current.index() == stored.index())
         {
             drop(stored);
             self.clean().await;
@@ -436,6 +495,10 @@ impl Snapshots {
         replaced?;
         let old = self.inner.lock().current.replace(stored.clone());
         drop(old);
+        self.inner.lock().in_doubt.clear();
+        if let Some(file) = &stored.file {
+            self.staging().on_adopted(&file.attached);
+        }
         self.clean().await;
         Ok(stored)
     }
@@ -453,6 +516,7 @@ impl Snapshots {
     pub async fn close(&self) {
         let _one = self.inner.adopting.lock().await;
         self.inner.lock().is_closed = true;
+        self.attachments().close().await;
     }
 
     /// Returns whether the store is closed. The directory may then belong to another group that
@@ -501,6 +565,7 @@ fn encode_current(stored: &Stored) -> Bytes {
             .into_owned();
         header.len = file.len;
         header.checksum = file.checksum;
+        header.attachments = file.attached.encode();
     }
     let body = header.encode_to_vec();
     let mut data = BytesMut::from(&body[..]);
@@ -541,257 +606,4 @@ pub fn meta_from_header(header: &SnapshotHeader) -> Result<SnapshotMeta, String>
         last_log_id: Some(last),
         last_membership: StoredMembership::new(id, membership),
     })
-}
-
-#[cfg(all(test, not(madsim)))]
-mod tests {
-    use std::task::{Context, Waker};
-
-    use super::*;
-    use crate::disk::OpenMode;
-    use crate::disk::{Crash, MemDisk};
-    use crate::raft::log_id;
-    use holdfast_ids::MemberId;
-
-    async fn written(snapshots: &Snapshots, index: u64) -> Stored {
-        let path = snapshots.new_path();
-        let file = snapshots.disk().open(&path, OpenMode::CreateNew).await;
-        let file = file.unwrap();
-        file.write_at(0, Bytes::from_static(b"state"))
-            .await
-            .unwrap();
-        file.sync().await.unwrap();
-        let meta = SnapshotMeta {
-            last_log_id: Some(log_id(1, MemberId([1; 20]), index)),
-            ..SnapshotMeta::default()
-        };
-        let checksum = crc32c::crc32c(b"state");
-        snapshots.complete(meta, path, checksum).await.unwrap()
-    }
-
-    #[tokio::test]
-    async fn a_kept_snapshot_survives_power_failures_until_it_is_released() {
-        let disk = MemDisk::new();
-        let reopen = || async {
-            disk.crash(Crash::LoseUnsynced);
-            let opened = Snapshots::open(Arc::new(disk.clone()), Path::new("/group")).await;
-            opened.unwrap()
-        };
-        for index in [5, 6, 7] {
-            let snapshots = reopen().await;
-            snapshots
-                .adopt(written(&snapshots, index).await)
-                .await
-                .unwrap();
-            snapshots.keep(&[5]).await;
-        }
-        let snapshots = reopen().await;
-        assert!(snapshots.all().iter().map(Stored::index).eq([5, 7]));
-        snapshots.keep(&[]).await;
-        snapshots.clean().await;
-        assert_eq!(disk.list(&snapshots.dir).await.unwrap().len(), 2);
-    }
-
-    /// A closed snapshot store must remove no files. A transfer that began before the group stopped
-    /// may fail and clean up much later, when a new group already uses the same file name.
-    #[tokio::test]
-    async fn closed_store_removes_no_files() {
-        let disk = MemDisk::new();
-        let dir = Path::new("/group");
-        let open = || Snapshots::open(Arc::new(disk.clone()), dir);
-        let stopped = open().await.unwrap();
-        let path = stopped.new_path();
-        let unfinished = stopped.unfinished(&path);
-        stopped.close().await;
-        let next = open().await.unwrap();
-        next.adopt(written(&next, 5).await).await.unwrap();
-        drop(unfinished);
-        stopped.clean().await;
-        stopped.discard(&path).await;
-        assert!(disk.content(&path).is_some());
-        assert!(open().await.is_ok());
-    }
-
-    /// The path of a snapshot that is still being sent must not be reused. An old snapshot is
-    /// removed by path once its last reader is done, which must not delete a newer file.
-    #[tokio::test]
-    async fn path_of_a_snapshot_in_transfer_is_not_reused() {
-        let disk = MemDisk::new();
-        let open = || Snapshots::open(Arc::new(disk.clone()), Path::new("/group"));
-        let before = open().await.unwrap();
-        for index in [5, 6] {
-            before.adopt(written(&before, index).await).await.unwrap();
-        }
-        drop(before);
-        let snapshots = open().await.unwrap();
-        let sent = snapshots.current().unwrap();
-        for index in 7..10 {
-            let next = written(&snapshots, index).await;
-            snapshots.adopt(next).await.unwrap();
-        }
-        drop(sent);
-        snapshots.clean().await;
-        drop(snapshots);
-        let found = open().await.unwrap().current();
-        assert_eq!(found.map(|it| it.index()), Some(9));
-    }
-
-    /// If a write of the `current` pointer file fails, it may still have taken effect, so the new
-    /// snapshot file must be kept until the next startup. A snapshot that has definitely been
-    /// replaced is removed at once.
-    #[tokio::test]
-    async fn a_file_that_current_may_name_is_kept() {
-        let disk = MemDisk::new();
-        let dir = Path::new("/group");
-        let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
-        let first = snapshots.adopt(written(&snapshots, 5).await).await.unwrap();
-        let second = written(&snapshots, 9).await;
-        let doubtful = second.file.as_ref().unwrap().path.clone();
-        disk.fail_syncs(true);
-        assert!(snapshots.adopt(second).await.is_err());
-        disk.fail_syncs(false);
-        assert_eq!(snapshots.current().map(|it| it.index()), Some(5));
-        let old = first.file.as_ref().unwrap().path.clone();
-        drop(first);
-        let third = written(&snapshots, 12).await;
-        assert_eq!(snapshots.adopt(third).await.unwrap().index(), 12);
-        assert!(disk.content(&doubtful).is_some(), "only a start may tell");
-        assert!(disk.content(&old).is_none());
-        drop(snapshots);
-        let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
-        assert_eq!(snapshots.current().map(|it| it.index()), Some(12));
-        snapshots.clean().await;
-        assert!(disk.content(&doubtful).is_none(), "it was not the one");
-    }
-
-    /// A snapshot must be removed if adopting it fails on a full disk. It may be what fills the
-    /// disk, and the log would then wait for space until the node is restarted.
-    #[tokio::test]
-    async fn snapshot_is_removed_if_adoption_fails_on_a_full_disk() {
-        let disk = MemDisk::new();
-        let dir = Path::new("/group");
-        let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
-        // First without an existing `current` file, then with one.
-        for index in [5, 9] {
-            let stored = written(&snapshots, index).await;
-            let path = stored.file.as_ref().unwrap().path.clone();
-            disk.set_capacity(Some(0));
-            assert!(snapshots.adopt(stored).await.is_err());
-            snapshots.clean().await;
-            assert!(disk.content(&path).is_none());
-            disk.set_capacity(None);
-            let next = written(&snapshots, index).await;
-            snapshots.adopt(next).await.unwrap();
-        }
-    }
-
-    /// The snapshot found at startup must survive a power failure, even if the previous process was
-    /// killed while replacing `current`, because the log is then compacted up to it.
-    #[tokio::test]
-    async fn snapshot_found_at_startup_survives_a_crash() {
-        let dir = Path::new("/group");
-        for steps in 0.. {
-            let disk = MemDisk::new();
-            let open = async || {
-                let opened = Snapshots::open(Arc::new(disk.clone()), dir).await;
-                opened.unwrap()
-            };
-            let snapshots = open().await;
-            snapshots.adopt(written(&snapshots, 5).await).await.unwrap();
-            let next = written(&snapshots, 9).await;
-            disk.power_off_after(steps);
-            let is_over = snapshots.adopt(next).await.is_ok();
-            disk.kill();
-            let found = open().await.current().map(|it| it.index());
-            disk.crash(Crash::LoseUnsynced);
-            let left = open().await.current().map(|it| it.index());
-            assert_eq!(left, found, "after {steps} steps");
-            if is_over {
-                assert_eq!(found, Some(9));
-                return;
-            }
-        }
-    }
-
-    /// After a power failure while one snapshot replaces another, the `current` file must still
-    /// point to an intact snapshot. The log is compacted up to that snapshot, so losing it would
-    /// lose data.
-    #[tokio::test]
-    async fn a_power_failure_leaves_the_file_that_current_names() {
-        let dir = Path::new("/group");
-        for steps in 0.. {
-            let mut is_over = true;
-            for seed in 0..16 {
-                let disk = MemDisk::new();
-                let open = async || Snapshots::open(Arc::new(disk.clone()), dir).await;
-                let snapshots = open().await.unwrap();
-                snapshots.adopt(written(&snapshots, 5).await).await.unwrap();
-                let next = written(&snapshots, 9).await;
-                disk.power_off_after(steps);
-                is_over = snapshots.adopt(next).await.is_ok();
-                disk.crash(Crash::Torn(seed));
-                let found = open().await;
-                let found = found.unwrap_or_else(|e| panic!("{steps} {seed}: {e}"));
-                let found = found.current().expect("a snapshot");
-                assert!(found.index() == 9 || found.index() == 5 && !is_over);
-                let content = disk.content(&found.file.unwrap().path);
-                assert_eq!(content.as_deref(), Some(&b"state"[..]));
-            }
-            if is_over {
-                return;
-            }
-        }
-    }
-
-    /// A damaged snapshot must be replaced only by one that covers at least as much. The log is
-    /// compacted up to the damaged snapshot, so an older replacement would leave a gap.
-    #[tokio::test]
-    async fn damaged_snapshot_is_replaced_only_by_one_that_covers_as_much() {
-        let disk = Arc::new(MemDisk::new());
-        let snapshots = Snapshots::open(disk, Path::new("/group")).await.unwrap();
-        let path = |stored: &Stored| stored.file.as_ref().unwrap().path.clone();
-        let damaged = snapshots.adopt(written(&snapshots, 9).await).await.unwrap();
-        assert!(!damaged.file.as_ref().unwrap().check(0));
-        for (index, is_taken) in [(5, false), (9, true), (9, false), (12, true)] {
-            let next = written(&snapshots, index).await;
-            let offered = path(&next);
-            let used = snapshots.adopt(next).await.unwrap();
-            assert_eq!(path(&used) == offered, is_taken, "{index}");
-        }
-    }
-
-    /// A snapshot's file must be kept if the receiving RPC is cancelled while `current` is being
-    /// replaced, because the replacement may still complete.
-    #[tokio::test]
-    async fn file_is_kept_if_adoption_is_cancelled() {
-        let disk = MemDisk::new();
-        let dir = Path::new("/group");
-        let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
-        let received = written(&snapshots, 5).await;
-        let path = received.file.as_ref().unwrap().path.clone();
-        disk.hold_syncs(true);
-        let mut adopted = Box::pin(snapshots.adopt(received));
-        let mut cx = Context::from_waker(Waker::noop());
-        assert!(adopted.as_mut().poll(&mut cx).is_pending());
-        drop(adopted);
-        disk.hold_syncs(false);
-        snapshots.clean().await;
-        assert!(disk.content(&path).is_some());
-    }
-
-    /// Opening the store must fail if its snapshot is truncated or missing. The log is compacted up
-    /// to the snapshot, so starting without it would lose data.
-    #[tokio::test]
-    async fn open_fails_on_a_truncated_or_missing_snapshot() {
-        let disk = MemDisk::new();
-        let open = async || Snapshots::open(Arc::new(disk.clone()), Path::new("/group")).await;
-        let snapshots = open().await.unwrap();
-        let stored = snapshots.adopt(written(&snapshots, 5).await).await;
-        let path = stored.unwrap().file.unwrap().path.clone();
-        drop(snapshots);
-        disk.set_content(&path, b"stat".to_vec());
-        assert!(matches!(open().await, Err(StartError::Corrupt { .. })));
-        disk.remove(&path).await.unwrap();
-        assert!(matches!(open().await, Err(StartError::Corrupt { .. })));
-    }
 }

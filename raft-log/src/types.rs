@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 
+use crate::attachments::Attachment;
 use crate::health::Condition;
 
 use crate::ticks::TICK;
@@ -124,6 +125,17 @@ impl SnapshotInfo {
     /// Returns the CRC-32C of the file as it was written, if that is known.
     pub fn checksum(&self) -> Option<u32> {
         self.keep.0.as_ref()?.checksum
+    }
+
+    /// Returns the files that the snapshot refers to, sorted by ID. They are kept with it.
+    pub fn attachments(&self) -> Vec<Attachment> {
+        let files = self.keep.0.iter().flat_map(|it| it.attached.files());
+        files.cloned().map(Attachment::new).collect()
+    }
+
+    /// Returns the total size of the attachments, which `len` excludes.
+    pub fn attached_bytes(&self) -> u64 {
+        self.keep.0.as_ref().map_or(0, |it| it.attached.bytes())
     }
 
     /// Describes a file that no group owns, and that is never removed automatically.

@@ -191,17 +191,7 @@ pub struct SlotRecord {
 }
 /// Nested message and enum types in `SlotRecord`.
 pub mod slot_record {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Kind {
         Unspecified = 0,
@@ -389,6 +379,9 @@ pub struct SnapshotHead {
     /// CRC-32C of the file.
     #[prost(uint32, tag = "3")]
     pub checksum: u32,
+    /// Encoded as in SnapshotHeader of raft.proto. These files follow the snapshot.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub attachments: ::prost::bytes::Bytes,
 }
 /// The primary's digest of a range of its data. node/data/engine/src/compare.rs defines ranges.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -448,17 +441,7 @@ pub struct ProbeReply {
 }
 /// Nested message and enum types in `ProbeReply`.
 pub mod probe_reply {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Outcome {
         /// The replica was not at the probe's entry.

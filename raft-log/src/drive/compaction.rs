@@ -1,5 +1,6 @@
 //! Takes snapshots, sends them to witnesses, and purges the log.
 
+mod garbage;
 mod limits;
 mod peers;
 mod turns;
@@ -19,7 +20,8 @@ use crate::raft::SnapshotMeta;
 use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
-use limits::{Limits, NEEDED, RETAINED, SLOW_MEMBER, Space};
+use garbage::Garbage;
+use limits::{ABSENT, Limits, NEEDED, RETAINED, SLOW_MEMBER, Space};
 pub use turns::Turn;
 use turns::Wait;
 use witnesses::{WitnessSpace, send_to_witnesses};
@@ -33,6 +35,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// temporarily.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 const SNAPSHOT_RETRY_MAX: Duration = Duration::from_secs(600);
+/// The log that is kept for an absent member is at most the data's size divided by this.
+const ABSENT_DIVISOR: u64 = 4;
 /// A witness compacts its log when the log is larger than this many segments.
 const WITNESS_SEGMENTS: u64 = 2;
 
@@ -44,6 +48,7 @@ pub(super) async fn cut(core: Arc<Core>) {
     // The task that is sending a snapshot to the witnesses.
     let mut giving: Option<JoinHandle<()>> = None;
     let mut damage = None;
+    let mut damaged_attachments = 0;
     let mut flushed = core.log.watch_flushed();
     loop {
         if core.config.role == Role::Witness && !has_witness_work(&core) {
@@ -69,7 +74,12 @@ pub(super) async fn cut(core: Arc<Core>) {
             core.log.use_salt();
         }
         damage = report_damage(&core, damage).await;
+        while damaged_attachments < core.snapshots.attachments().damage_count() {
+            damaged_attachments += 1;
+            core.server.scrub_counters().count_damage();
+        }
         let began = Instant::now();
+        core.snapshots.staging().expire(began, core.log.is_full());
         let result = match core.config.role {
             Role::Data => data.check(&core, began >= not_before).await,
             Role::Witness if began < not_before => Ok(()),
@@ -96,6 +106,7 @@ pub(super) async fn cut(core: Arc<Core>) {
 #[derive(Default)]
 struct DataNode {
     space: Space,
+    garbage: Garbage,
     witnesses: WitnessSpace,
     wait: Option<Wait>,
     /// The newest snapshot that has not been offered to the witnesses yet.
@@ -106,8 +117,12 @@ impl DataNode {
     /// Takes a snapshot if one is due, and compacts the log.
     async fn check(&mut self, core: &Core, may_snapshot: bool) -> Result<(), String> {
         self.space.update(core).await;
+        core.snapshots
+            .attachments()
+            .reserve(self.space.reserve(core));
         let (wait, now) = (self.wait.take(), Instant::now());
         let awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed);
+        self.note_outdated(core, now).await;
         if may_snapshot && self.is_due(core, awaited).await {
             let limits = self.space.limits(core, core.snapshots.current().as_ref());
             let is_short = match core.snapshots.current() {
@@ -138,6 +153,29 @@ impl DataNode {
         compact_data_log(core, &self.space).await
     }
 
+    /// Marks the current snapshot if it must be replaced even without new entries.
+    async fn note_outdated(&mut self, core: &Core, now: Instant) {
+        let is_wanted = core
+            .compaction
+            .rewrite_wanted
+            .swap(false, Ordering::Relaxed);
+        core.compaction
+            .snapshot_wanted
+            .fetch_or(is_wanted, Ordering::Relaxed);
+        let Some(Stored {
+            meta,
+            file: Some(file),
+        }) = core.snapshots.current()
+        else {
+            return;
+        };
+        // Until a received snapshot is loaded, all its attachments look unused.
+        let is_loaded = core.applied.last() >= meta.last_log_id;
+        if is_wanted || is_loaded && self.garbage.is_due(core, &file, now).await {
+            file.mark_outdated();
+        }
+    }
+
     /// `awaited` is an index that a reader needs a snapshot to cover.
     async fn is_due(&mut self, core: &Core, awaited: u64) -> bool {
         let current = core.snapshots.current();
@@ -148,7 +186,7 @@ impl DataNode {
             || core.log.damaged_upto() > Some(covered);
         let limits = self.space.limits(core, current.as_ref());
         match &current {
-            Some(current) if current.is_damaged() => true,
+            Some(current) if current.needs_rewrite() => true,
             _ if applied <= covered => false,
             _ if is_wanted => true,
             _ if !has_grown(core, current.as_ref(), applied, limits) => false,
@@ -206,7 +244,11 @@ fn has_grown(core: &Core, current: Option<&Stored>, applied: u64, limits: Limits
 /// See [`Core::retain`]. The limit follows the largest snapshot, so that it does not shrink when
 /// the data is deleted.
 async fn retain(core: &Core, space: &Space) -> Option<u64> {
-    let largest = core.snapshots.all().into_iter().max_by_key(Stored::bytes);
+    let largest = core
+        .snapshots
+        .all()
+        .into_iter()
+        .max_by_key(Stored::total_bytes);
     let limits = largest.map(|it| space.limits(core, Some(&it)))?;
     core.retain(limits.target, limits.bytes(RETAINED)).await
 }
@@ -225,7 +267,11 @@ async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
         Ok(task) => task.await,
         Err(e) => Err(e),
     };
-    let Written { last, checksum } = match written {
+    let Written {
+        last,
+        checksum,
+        attached,
+    } = match written {
         Ok(written) => written,
         Err(e) => {
             core.snapshots.discard(&path).await;
@@ -235,7 +281,7 @@ async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
     if core
         .snapshots
         .current()
-        .is_some_and(|stored| stored.index() + u64::from(!stored.is_damaged()) > last.index)
+        .is_some_and(|stored| stored.index() + u64::from(!stored.needs_rewrite()) > last.index)
     {
         // Discard a snapshot that covers no new entries. This can happen because a snapshot covers
         // the log only up to the start of an unfinished multi-entry write, and the same write may
@@ -261,7 +307,9 @@ async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
         // before the snapshot is adopted. `install_snapshot` does the same.
         core.log.settle_unless_full().await?;
         let path = path.clone();
-        core.snapshots.complete(meta, path, checksum).await
+        core.snapshots
+            .complete(meta, path, checksum, attached[..].into())
+            .await
     };
     let stored = match completed.await {
         Ok(stored) => stored,
@@ -314,6 +362,24 @@ fn compaction_limit(core: &Core, stored: &Stored) -> Option<u64> {
     Some(upto.min(stored.index()))
 }
 
+/// Returns the index after which the log is kept for a data voter that lags or is absent. Members
+/// rarely share attachments, so the alternative is to send it all the data.
+fn kept_for_absent(core: &Core, stored: &Stored, limits: Limits) -> Option<u64> {
+    if stored.attached_bytes() == 0 || core.log.is_full() {
+        return None;
+    }
+    let bytes_max = limits
+        .bytes(ABSENT)
+        .min(stored.total_bytes() / ABSENT_DIVISOR);
+    let floor = core.log.purge_point_retaining(u64::MAX, bytes_max);
+    let floor = floor.max(core.log.purged().map(|id| id.index)).unwrap_or(0);
+    match core.context.all_data_matched.load(Ordering::Relaxed) {
+        // A new leader does not know what an absent member has.
+        0 => Some(floor),
+        end => (end > floor).then_some(end - 1),
+    }
+}
+
 async fn compact_data_log(core: &Core, space: &Space) -> Result<(), String> {
     let Some(stored) = core.snapshots.current() else {
         return Ok(());
@@ -332,13 +398,15 @@ async fn compact_data_log(core: &Core, space: &Space) -> Result<(), String> {
             .filter(|after| Some(*after) < limit),
         false => None,
     };
+    let limits = space.limits(core, Some(&stored));
+    let lacked = kept_for_absent(core, &stored, limits).filter(|after| Some(*after) < limit);
+    let retained = retained.into_iter().chain(lacked).min();
     core.compaction
         .is_retaining
         .store(retained.is_some(), Ordering::Relaxed);
     let Some(upto) = retained.or(limit) else {
         return Ok(());
     };
-    let limits = space.limits(core, Some(&stored));
     let is_long = |times| core.log.bytes() > limits.bytes(times);
     if is_long(SLOW_MEMBER) && core.log.purged().map(|id| id.index) < Some(upto) {
         // openraft does not purge entries that are being sent to a member, however slow that member

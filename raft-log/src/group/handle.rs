@@ -681,6 +681,17 @@ impl Group {
             .store(true, Ordering::Relaxed);
     }
 
+    /// Like [`Group::request_snapshot`], even if the current snapshot covers every entry.
+    pub fn request_snapshot_rewrite(&self) {
+        let wanted = &self.core.compaction.rewrite_wanted;
+        wanted.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the directory that was passed to [`App::use_attachments`].
+    pub fn attachments(&self) -> crate::Attachments {
+        self.core.snapshots.attachments().clone()
+    }
+
     /// Schedules a snapshot, unless the current one or the one in progress covers `index`. The
     /// request is dropped if the snapshot fails.
     pub fn request_snapshot_covering(&self, index: u64) {

@@ -190,7 +190,7 @@ impl Group {
     pub(super) async fn begin(
         config: GroupConfig,
         disk: Arc<dyn Disk>,
-        app: Box<dyn DynApp>,
+        mut app: Box<dyn DynApp>,
         server: &RaftServer,
     ) -> Result<Group, StartError> {
         if server.has(&config.shard) {
@@ -219,8 +219,11 @@ impl Group {
         }
         scrub::mend_small_files(&*disk, &config.dir, true, counters).await;
         let kept = opened.log.clone();
+        let attachments = opened.snapshots.attachments().clone();
+        app.use_attachments(attachments.clone());
         let begun = Group::begin_with(config, raft_config, disk, app, server, opened).await;
         if begun.is_err() {
+            attachments.close().await;
             // Release the directory lock, so that the caller can retry or remove the directory.
             kept.close().await;
         }

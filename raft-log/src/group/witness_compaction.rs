@@ -70,6 +70,8 @@ impl Cuts {
 pub(crate) struct Compaction {
     pub turn: Turn,
     pub snapshot_wanted: AtomicBool,
+    /// The same, even without new entries.
+    pub rewrite_wanted: AtomicBool,
     /// A reader is waiting for a snapshot that covers this index.
     pub cover_wanted: AtomicU64,
     /// Number of failed snapshots and compactions.

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::attachments::{self, AttachmentMeta, AttachmentReader};
 use crate::batch_sizes::varied;
 use crate::disk::{Disk, DiskFile, Job, OpenMode};
 use crate::snapshots::{File, Stored};
@@ -26,6 +27,8 @@ const CHUNK: usize = 256 << 10;
 const RETAIN_AFTER_SEND: Duration = Duration::from_secs(5);
 /// A snapshot transfer is aborted after this long without progress.
 pub(super) const SNAPSHOT_STALL: Duration = Duration::from_secs(15);
+/// Timeout for exchanging lists of attachments, which can have megabytes.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a witness to store a received snapshot.
 const SNAPSHOT_KEEP: Duration = Duration::from_secs(600);
 /// Timeout for a data node to install a snapshot. A joining node loads all its data before it
@@ -81,12 +84,36 @@ struct Sending {
     open: Box<dyn DiskFile>,
     /// Prevents the file from being removed.
     file: Arc<File>,
+    /// The attachments that are still to be sent, before the snapshot's own file.
+    included: std::vec::IntoIter<Arc<attachments::File>>,
     /// Number of messages sent, or `u64::MAX` once all have been sent.
     sent: Arc<AtomicU64>,
 }
 
+impl Sending {
+    /// Opens the next file. Returns `None` after an error.
+    async fn next_file(&mut self) -> Option<Step> {
+        let Some(file) = self.included.next() else {
+            return Some(Step::Data { offset: 0, crc: 0 });
+        };
+        let reader = AttachmentReader::open(file).await;
+        Some(Step::Attachment(reader.inspect_err(warn_unread).ok()?))
+    }
+
+    async fn pace(&mut self, bytes: usize) {
+        if let Some(pause) = self.job.advance(Instant::now(), bytes) {
+            tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+fn warn_unread(error: &std::io::Error) {
+    tracing::warn!("reading a snapshot: {error}");
+}
+
 enum Step {
     Header(Box<wire::SnapshotHeader>),
+    Attachment(AttachmentReader),
     Data { offset: u64, crc: u32 },
     End,
 }
@@ -95,9 +122,21 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
     use wire::snapshot_chunk::Part;
     let part = match std::mem::replace(&mut sending.step, Step::End) {
         Step::Header(header) => {
-            sending.step = Step::Data { offset: 0, crc: 0 };
+            sending.step = sending.next_file().await?;
             Part::Header(*header)
         }
+        // A damaged attachment is sent as it is, because most of its records may be intact.
+        Step::Attachment(mut reader) => match reader.chunk().await.inspect_err(warn_unread).ok()? {
+            Some(data) => {
+                sending.pace(data.len()).await;
+                sending.step = Step::Attachment(reader);
+                Part::Data(data)
+            }
+            None => {
+                sending.step = sending.next_file().await?;
+                Part::Checksum(reader.checksum())
+            }
+        },
         Step::Data { offset, crc } if offset >= sending.file.len => {
             if !sending.file.check(crc) {
                 // The file is damaged. Ending the stream without a checksum makes the receiver
@@ -112,13 +151,11 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
                 // The stream ends without a checksum, so the receiver installs nothing.
                 Ok(_) => return None,
                 Err(e) => {
-                    tracing::warn!("reading a snapshot: {e}");
+                    warn_unread(&e);
                     return None;
                 }
             };
-            if let Some(pause) = sending.job.advance(Instant::now(), data.len()) {
-                tokio::time::sleep(pause).await;
-            }
+            sending.pace(data.len()).await;
             let crc = crc32c::crc32c_append(crc, &data);
             sending.step = Step::Data {
                 offset: offset + data.len() as u64,
@@ -135,6 +172,24 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
     Some((wire::SnapshotChunk { part: Some(part) }, sending))
 }
 
+/// Returns the attachments of `file` that the receiver lacks.
+async fn offer(
+    client: &mut RaftServiceClient<Channel>,
+    header: &wire::SnapshotHeader,
+    file: &File,
+) -> Result<Vec<Arc<attachments::File>>, Status> {
+    if header.attachments.is_empty() {
+        return Ok(Vec::new());
+    }
+    let reply = timeout(OFFER_TIMEOUT, client.offer_attachments(header.clone())).await;
+    let reply =
+        reply.map_err(|_| Status::deadline_exceeded("no reply to the list of segments"))??;
+    let wanted =
+        AttachmentMeta::decode_all(&reply.get_ref().attachments).map_err(Status::internal)?;
+    let files = wanted.iter().filter_map(|it| file.attached.find(it.id));
+    Ok(files.cloned().collect())
+}
+
 type Sent = Pin<Box<dyn Future<Output = Result<wire::SnapshotReply, Status>> + Send>>;
 
 /// Sends a snapshot file and returns the receiver's reply.
@@ -146,7 +201,7 @@ type Sent = Pin<Box<dyn Future<Output = Result<wire::SnapshotReply, Status>> + S
 /// Fails if there is no file, the file cannot be opened, or the RPC fails or stalls.
 pub fn send_snapshot(
     disk: Arc<dyn Disk>,
-    client: RaftServiceClient<Channel>,
+    mut client: RaftServiceClient<Channel>,
     mut header: wire::SnapshotHeader,
     stored: Stored,
 ) -> Sent {
@@ -156,6 +211,9 @@ pub fn send_snapshot(
             .clone()
             .ok_or_else(|| Status::not_found("this witness has no snapshot to send"))?;
         header.len = file.len;
+        header.attachments = file.attached.encode();
+        let included = offer(&mut client, &header, &file).await?;
+        header.included = AttachmentMeta::encode_all(included.iter().map(|it| it.meta));
         let until_answered = match header.keep_only {
             true => SNAPSHOT_KEEP,
             false => SNAPSHOT_INSTALL,
@@ -171,6 +229,7 @@ pub fn send_snapshot(
             job: disk.pacer().begin_job(),
             open,
             file,
+            included: included.into_iter(),
             sent: sent.clone(),
         };
         let mut call = call_with(client, chunks_of(sending));

@@ -157,6 +157,7 @@ async fn open_intact(
         let snapshots = verified_snapshots(disk, &owner.dir).await?;
         snapshots.check_reach(log.purged())?;
         snapshots.clean().await;
+        snapshots.attachments().remove_unused().await;
         let damage = read(&**disk, &owner.dir).await?;
         if let Some(floor) = damage.as_ref().and_then(|it| it.floor)
             && log.leader().unwrap_or(Floor::NONE.vote) < floor.vote

@@ -8,8 +8,9 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::sender::{check_may_acknowledge, check_vote};
-use super::snapshot::{install, receive};
+use super::snapshot::{install, on_offer, receive};
 use super::{Service, bad, stopped};
+use crate::attachments::AttachmentMeta;
 use crate::error::ChangeError;
 use crate::group::Core;
 use crate::group::votes::transfer_releases;
@@ -68,9 +69,12 @@ impl RaftService for Service {
         let path = core.snapshots.new_path();
         let unfinished = core.snapshots.unfinished(&path);
         let received = async {
-            let checksum = receive(&core, &header, &path, &mut chunks).await?;
+            let (checksum, attached) = receive(&core, &header, &path, &mut chunks).await?;
             let meta = meta_from_header(&header).map_err(Status::invalid_argument)?;
-            let stored = core.snapshots.complete(meta, path, checksum).await;
+            let stored = core
+                .snapshots
+                .complete(meta, path, checksum, attached)
+                .await;
             stored.map_err(stopped)
         };
         let stored = match received.await {
@@ -84,6 +88,18 @@ impl RaftService for Service {
         unfinished.finished();
         let installed = install(&core, &header, stored).await;
         installed.map(Response::new)
+    }
+
+    async fn offer_attachments(
+        &self,
+        request: Request<wire::SnapshotHeader>,
+    ) -> Result<Response<wire::WantedAttachments>, Status> {
+        let (proven, header) = (shard_of(&request), request.into_inner());
+        let (core, from) = self.member(proven, header.route.as_ref()).await?;
+        check_vote(&core, from, &vote_from_wire(header.vote).map_err(bad)?)?;
+        let listed =
+            AttachmentMeta::decode_all(&header.attachments).map_err(Status::invalid_argument)?;
+        Ok(Response::new(on_offer(&core, listed)))
     }
 
     async fn transfer_leader(
@@ -246,11 +262,13 @@ impl RaftService for Service {
             .member(shard_of(&request), Some(request.get_ref()))
             .await?;
         let groups = self.shared.groups().len().max(1) as u64;
-        let covered = core.snapshots.current().map_or(0, |it| it.index());
+        let current = core.snapshots.current();
+        let covered = current.as_ref().map_or(0, |it| it.index());
         Ok(Response::new(wire::SnapshotAdvice {
             has_turn: core.compaction.turn.on_asked(from < core.config.me),
             log_bytes: core.log.bytes_after(covered),
             free_bytes: core.log.free_bytes().await / groups,
+            has_damage: current.is_some_and(|it| it.damaged_attachments() > 0),
         }))
     }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use holdfast_proto::raft as wire;
 use openraft::Snapshot;
@@ -10,6 +11,7 @@ use tonic::{Status, Streaming};
 
 use super::{bad, stopped};
 use crate::app::{SnapshotWriter, check_free_space};
+use crate::attachments::{AttachmentMeta, Attachments, List};
 use crate::disk::{OpenMode, is_full};
 use crate::group::Core;
 use crate::raft::{Malformed, vote_from_wire, vote_to_wire};
@@ -26,47 +28,105 @@ fn unwritten(error: io::Error) -> Status {
     }
 }
 
-/// Receives a snapshot into `path` and syncs it. Returns its checksum.
-pub(super) async fn receive(
-    core: &Core,
-    header: &wire::SnapshotHeader,
-    path: &std::path::Path,
+/// Keeps the offered attachments that this member has, and asks for the others.
+pub(super) fn on_offer(core: &Core, mut listed: Vec<AttachmentMeta>) -> wire::WantedAttachments {
+    let present = core.snapshots.attachments().find_all(&listed);
+    core.snapshots.staging().on_offer(Instant::now(), &present);
+    listed.retain(|it| present.find(it.id).is_none_or(|file| file.is_damaged()));
+    let attachments = AttachmentMeta::encode_all(listed);
+    wire::WantedAttachments { attachments }
+}
+
+/// Receives the next file of the stream, which has `len` bytes.
+async fn receive_file(
+    file: &mut SnapshotWriter,
+    len: u64,
     chunks: &mut Streaming<wire::SnapshotChunk>,
-) -> Result<u32, Status> {
+) -> Result<(), Status> {
     use wire::snapshot_chunk::Part;
-    let disk = core.snapshots.disk();
-    let file = SnapshotWriter::create(&**disk, path).await;
-    let mut file = file.map_err(unwritten)?;
-    // A member that must install a snapshot logs nothing, so only the sender can tell how far it
-    // falls behind. On a small disk, the log must not grow for longer than necessary.
-    file.set_urgent(!header.keep_only || core.log.free_bytes().await / 2 < header.len);
-    // Leave space for the log, which keeps growing in the meantime.
-    let bytes = header.len.saturating_add(core.config.segment_bytes);
-    if let Err(error) = file.check_free_space(bytes).await {
-        tracing::warn!(shard = %core.config.shard, "rejected a snapshot: {error}");
-        return Err(unwritten(error));
-    }
     loop {
-        let part = chunks.message().await?.and_then(|chunk| chunk.part);
-        match part {
+        match chunks.message().await?.and_then(|chunk| chunk.part) {
             Some(Part::Data(data)) => file.append(data).await.map_err(unwritten)?,
-            Some(Part::Checksum(expected)) => {
-                if expected != file.checksum || file.len != header.len {
-                    return Err(Status::data_loss("the snapshot was damaged in transit"));
-                }
-                break;
+            Some(Part::Checksum(sent)) if file.written() == (len, sent) => return Ok(()),
+            Some(Part::Checksum(_)) => {
+                return Err(Status::data_loss("the snapshot was damaged in transit"));
             }
             Some(Part::Header(_)) => return Err(bad(Malformed("a second header"))),
             None => return Err(Status::cancelled("the snapshot is truncated")),
         }
     }
+}
+
+/// Receives the `included` attachments, and returns all that are `listed`.
+async fn receive_attachments(
+    core: &Core,
+    listed: &[AttachmentMeta],
+    included: &[AttachmentMeta],
+    is_urgent: bool,
+    chunks: &mut Streaming<wire::SnapshotChunk>,
+) -> Result<List, Status> {
+    let attachments = core.snapshots.attachments();
+    // A later offer can release the staged files.
+    let mut held = attachments.find_all(listed).files().to_vec();
+    for meta in included {
+        let mut copy = attachments
+            .create(Attachments::new_id())
+            .await
+            .map_err(unwritten)?;
+        copy.set_urgent(is_urgent);
+        receive_file(&mut copy.file, meta.len, chunks).await?;
+        let file = copy.finish_copy(*meta).await.map_err(unwritten)?;
+        core.snapshots
+            .staging()
+            .on_received(Instant::now(), file.clone());
+        held.push(file);
+    }
+    let attached = attachments.find_all(listed);
+    drop(held);
+    match attached.files().len() == listed.len() {
+        true => Ok(attached),
+        false => Err(Status::aborted("a segment of the snapshot was not sent")),
+    }
+}
+
+/// Receives a snapshot into `path` and syncs it. Returns its checksum and its attachments.
+pub(super) async fn receive(
+    core: &Core,
+    header: &wire::SnapshotHeader,
+    path: &std::path::Path,
+    chunks: &mut Streaming<wire::SnapshotChunk>,
+) -> Result<(u32, List), Status> {
+    let listed =
+        AttachmentMeta::decode_all(&header.attachments).map_err(Status::invalid_argument)?;
+    let included =
+        AttachmentMeta::decode_all(&header.included).map_err(Status::invalid_argument)?;
+    let len = header
+        .len
+        .saturating_add(included.iter().map(|it| it.len).sum());
+    let disk = core.snapshots.disk();
+    let file = SnapshotWriter::create(&**disk, path).await;
+    let mut file = file.map_err(unwritten)?;
+    // A member that must install a snapshot logs nothing, so only the sender can tell how far it
+    // falls behind. On a small disk, the log must not grow for longer than necessary.
+    let is_urgent = !header.keep_only || core.log.free_bytes().await / 2 < len;
+    file.set_urgent(is_urgent);
+    // Leave space for the log, which keeps growing in the meantime.
+    let bytes = len.saturating_add(core.config.segment_bytes);
+    if let Err(error) = file.check_free_space(bytes).await {
+        tracing::warn!(shard = %core.config.shard, "rejected a snapshot: {error}");
+        // The attachments of a quarantined snapshot must not prevent its replacement.
+        core.snapshots.attachments().release_leftovers();
+        return Err(unwritten(error));
+    }
+    let attached = receive_attachments(core, &listed, &included, is_urgent, chunks).await?;
+    receive_file(&mut file, header.len, chunks).await?;
     file.sync().await.map_err(unwritten)?;
     // Check the free space again, because the disk may have filled up during the transfer.
     // Installing the snapshot needs a little more space. Without it, openraft would wait
     // indefinitely for space that this very file occupies, and would neither vote nor accept
     // entries.
     file.check_free_space(ROOM_LEFT).await.map_err(unwritten)?;
-    Ok(file.checksum)
+    Ok((file.checksum, attached))
 }
 
 /// A guard that counts one snapshot as waiting for the `App`. It decrements the count on drop, so

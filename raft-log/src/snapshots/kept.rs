@@ -4,11 +4,11 @@
 //! snapshot is still current, so that no crash turns the file into a leftover. The group does not
 //! depend on kept snapshots: one with a damaged mark is simply removed.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
-use super::{CURRENT_MAX, File, Snapshots, Stored, encode_current, meta_from_header, parse};
+use super::{CURRENT_MAX, Snapshots, Stored, encode_current, meta_from_header, parse};
+use crate::attachments::AttachmentMeta;
 use crate::disk;
 
 const EXTENSION: &str = "kept";
@@ -60,11 +60,11 @@ impl Snapshots {
     }
 
     /// At startup, takes the kept snapshots and their marks off the list of leftovers.
-    pub(super) async fn recover_kept(&self) {
+    pub(super) async fn recover_kept(&self, lengths: &BTreeMap<u128, u64>) {
         let leftovers = self.inner.lock().unused.clone();
         for mark in leftovers {
             if mark.extension().is_some_and(|it| it == EXTENSION)
-                && let Some(stored) = self.read_mark(&mark).await
+                && let Some(stored) = self.read_mark(&mark, lengths).await
             {
                 let mut state = self.inner.lock();
                 state
@@ -78,7 +78,7 @@ impl Snapshots {
         }
     }
 
-    async fn read_mark(&self, mark: &Path) -> Option<Stored> {
+    async fn read_mark(&self, mark: &Path, lengths: &BTreeMap<u128, u64>) -> Option<Stored> {
         let current = self.current()?;
         if mark_of(&current)? == mark {
             return Some(current);
@@ -92,14 +92,15 @@ impl Snapshots {
         if len != header.len || !is_older || path.with_extension(EXTENSION) != mark {
             return None;
         }
-        let file = Some(Arc::new(File {
-            path,
-            len,
-            checksum: header.checksum,
-            damaged: AtomicBool::new(false),
-            home: self.inner.clone(),
-            in_doubt: AtomicBool::new(false),
-        }));
+        // A crash can bring back the mark of a released snapshot without its attachments.
+        let listed = AttachmentMeta::decode_all(&header.attachments).ok()?;
+        let shared = &current.file.as_ref()?.attached;
+        let is_lost = |id| !lengths.contains_key(&id) && shared.find(id).is_none();
+        if listed.iter().any(|it| is_lost(it.id)) {
+            return None;
+        }
+        let attached = self.attachments().recover(&listed, lengths);
+        let file = Some(self.file(path, len, header.checksum, attached));
         Some(Stored { meta, file })
     }
 }

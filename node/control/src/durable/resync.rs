@@ -1,7 +1,7 @@
 //! `HOLDFAST RESYNC`: replaces a replica's data with the primary's.
 //!
 //! 1. The primary writes a new snapshot. Its older files may not match its memory.
-//! 2. The replica stores that file in place of its own next snapshot.
+//! 2. The replica stores that file and its segments in place of its own next snapshot.
 //! 3. The replica reloads its data, as in a rollback.
 //!
 //! The replica keeps its log and its vote throughout. A crash before step 2 is complete changes
@@ -12,7 +12,10 @@ use super::app::Shard;
 use bytes::Bytes;
 use holdfast_executor::requests::AppendMarker;
 use holdfast_raft_log::disk::OpenMode;
-use holdfast_raft_log::{Caller, Fetched, Group, Role, SnapshotTask, SnapshotWriter, Written};
+use holdfast_raft_log::{
+    Attachment, AttachmentMeta, Attachments, Caller, Fetched, Group, Role, SnapshotTask,
+    SnapshotWriter, Written,
+};
 use holdfast_shard::comparison::wire::{self, Body, Message, SnapshotHead};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -112,6 +115,8 @@ pub(crate) async fn run(shard: &Shard, group: &Group) -> io::Result<()> {
     if let Some(why) = obstacle(group) {
         return Err(io::Error::other(why));
     }
+    // Until the data is reloaded, the log must not take the new segments for garbage.
+    let _segments = written.clone();
     // If the log has stopped, the next step fails.
     let _ = done.send(written);
     let adopted = || group.latest_snapshot().filter(|it| it.path == path);
@@ -156,17 +161,40 @@ async fn receive(
     let order = within(SNAPSHOT_LIMIT, "an earlier snapshot", orders.recv()).await?;
     let (path, done) = order.ok_or_else(|| io::Error::other("the log has stopped"))?;
     let mut file = SnapshotWriter::create(&*shard.disk, &path).await?;
-    file.check_free_space(head.len).await?;
+    let segments = AttachmentMeta::decode_all(&head.attachments).map_err(io::Error::other)?;
+    let bytes = head
+        .len
+        .saturating_add(segments.iter().map(|it| it.len).sum());
+    file.check_free_space(bytes).await?;
     while file.written().0 < head.len {
         file.append(next_chunk(&mut stream).await?).await?;
     }
     if file.written() != (head.len, head.checksum) {
         return Err(io::Error::other("the primary's snapshot is damaged"));
     }
+    for meta in segments {
+        file.attach([receive_segment(group, meta, &mut stream).await?]);
+    }
     let applied = || group.status().applied.filter(|index| *index >= last.index);
     until("this node to catch up", applied).await?;
     let written = file.finish(last).await?;
     Ok(((path, done), written))
+}
+
+/// Fails if the segment is damaged, because this node may have the only good copy of its values.
+async fn receive_segment(
+    group: &Group,
+    meta: AttachmentMeta,
+    stream: &mut Fetched,
+) -> io::Result<Attachment> {
+    let mut copy = group.attachments().create(Attachments::new_id()).await?;
+    while copy.written().0 < meta.len {
+        copy.append(next_chunk(stream).await?).await?;
+    }
+    if copy.written() != (meta.len, meta.checksum) {
+        return Err(io::Error::other("a segment of the primary is damaged"));
+    }
+    copy.finish_as(meta).await
 }
 
 /// Sends a new snapshot of this primary.
@@ -208,10 +236,12 @@ pub(super) async fn serve(
         send(Vec::new()).await?;
         sleep(POLL).await;
     };
+    let segments = snapshot.attachments();
     let head = SnapshotHead {
         last: Some(wire::encode_entry(snapshot.last)),
         len: snapshot.len,
         checksum: snapshot.checksum().unwrap_or(0),
+        attachments: AttachmentMeta::encode_all(segments.iter().map(Attachment::meta)),
     };
     send(head.encode_to_vec()).await?;
     let file = shard.disk.open(&snapshot.path, OpenMode::Read).await?;
@@ -221,6 +251,15 @@ pub(super) async fn serve(
         send(file.read_at(offset, len as usize).await?).await?;
         if let Some(pause) = job.advance(std::time::Instant::now(), len as usize) {
             sleep(pause).await;
+        }
+    }
+    for segment in segments {
+        let mut reader = segment.reader().await?;
+        while let Some(chunk) = reader.chunk().await? {
+            if let Some(pause) = job.advance(std::time::Instant::now(), chunk.len()) {
+                sleep(pause).await;
+            }
+            send(chunk.into()).await?;
         }
     }
     Ok(())

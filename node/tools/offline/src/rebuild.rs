@@ -61,6 +61,12 @@ fn rebuild(node: &Stopped, matches: &ArgMatches) -> Outcome {
     // Only a durable server keeps its `nodes.conf` inside the `raft` directory.
     let is_server = group.with_file_name("nodes.conf").exists();
     print!("{}", describe(&found, &undecided, is_server));
+    if found.damaged_attachments > 0 {
+        println!(
+            "\nMISSING OR TRUNCATED SEGMENTS: {}. Their cold values are lost in a rebuild from this node.",
+            found.damaged_attachments
+        );
+    }
     if !is_confirmed {
         println!(
             "\nNothing was changed. {}",
@@ -163,7 +169,7 @@ Unacknowledged writes that this node has will count as committed.
 The other data nodes above must never run again with their current disks. This node rejects their messages, but
 together they could continue as this shard with a divergent history. Rebuild the shard from one node only.
 If this node was joining, or is an old copy, save the .snapshot file under 'raft' in the witness's directory: it may
-have newer data.";
+have newer data. With tiering, save all of 'raft'.";
     if !is_server {
         out += "
 Slots that were being migrated to this shard: this node may have only some of their keys, or may not
@@ -183,6 +189,7 @@ mod tests {
 
     fn found() -> Survivor {
         Survivor {
+            damaged_attachments: 0,
             shard: ShardId([1; 20]),
             node: MemberId([2; 20]),
             role: Role::Data,

@@ -4,6 +4,9 @@
 //! space, a snapshot is due whenever the log reaches its target, so snapshots can write eight times
 //! as much as the log. Further space *extends* the interval between snapshots. The other limits grow
 //! by the same amount, so members and readers can lag as far as without it.
+//!
+//! A snapshot does not write its attachments, but a member that falls behind must receive them.
+//! So the interval follows the snapshot's own file, and the other limits follow its total size.
 
 use std::sync::atomic::Ordering;
 
@@ -15,6 +18,8 @@ use crate::snapshots::Stored;
 const TARGET_DIVISOR: u64 = 8;
 /// Given the space, snapshots write at most this many bytes per logged byte.
 const AMPLIFICATION: u64 = 2;
+/// The interval need not exceed this multiple of the snapshot's own file.
+const INTERVAL_FILES: u64 = 2;
 /// A node may count on its files plus the free space, divided by this, whatever else the disk holds.
 const SHARE_DIVISOR_MAX: u64 = 16;
 /// Multiples of the target size up to which the log is kept: for readers, for a member that is
@@ -22,6 +27,8 @@ const SHARE_DIVISOR_MAX: u64 = 16;
 pub const RETAINED: u64 = 4;
 pub const NEEDED: u64 = 5;
 pub const SLOW_MEMBER: u64 = 6;
+/// The same for an absent member, if the snapshot has attachments.
+pub const ABSENT: u64 = 2;
 
 #[derive(Clone, Copy)]
 pub struct Limits {
@@ -30,27 +37,33 @@ pub struct Limits {
     pub extension: u64,
     /// How much the log may grow while a snapshot waits for its turn.
     pub wait: u64,
+    /// What the attachments add to each multiple of the target size.
+    lag: u64,
 }
 
 impl Limits {
-    /// `space` is this node's share of the disk.
-    fn new(log_bytes_max: u64, snapshot_bytes: u64, space: u64) -> Limits {
+    /// `space` is this node's share of the disk, less its attachments.
+    fn new(log_bytes_max: u64, snapshot_bytes: u64, attached_bytes: u64, space: u64) -> Limits {
         let target = log_bytes_max.max(snapshot_bytes / TARGET_DIVISOR);
         let for_log = space.saturating_sub(snapshot_bytes.saturating_mul(2));
         // Leave half to other files.
         let spare = for_log.saturating_sub(target.saturating_mul(SLOW_MEMBER)) / 2;
-        let extension = spare.min(snapshot_bytes / AMPLIFICATION);
+        let interval = (snapshot_bytes + attached_bytes) / AMPLIFICATION;
+        let extension = spare.min(interval).min(snapshot_bytes * INTERVAL_FILES);
+        let lag = ((spare - extension) / SLOW_MEMBER).min(attached_bytes / TARGET_DIVISOR);
         let wait = (spare - extension).clamp(target / 4, target.saturating_mul(2));
         Limits {
             target,
             extension,
             wait,
+            lag,
         }
     }
 
     /// Returns the size of the log for a multiple such as [`NEEDED`].
     pub fn bytes(self, multiple: u64) -> u64 {
         self.target
+            .saturating_add(self.lag)
             .saturating_mul(multiple)
             .saturating_add(self.extension)
     }
@@ -62,6 +75,7 @@ pub struct Space {
     log_bytes: u64,
     /// Includes old snapshots and files that are being freed, so that they do not lower the limits.
     snapshots_bytes: u64,
+    attachments_bytes: u64,
     free_bytes: u64,
     used_bytes: u64,
 }
@@ -70,13 +84,18 @@ impl Space {
     /// Measures again, unless the log is idle.
     pub async fn update(&mut self, core: &Core) {
         let log_bytes = core.log.bytes();
-        if log_bytes != self.log_bytes || core.log.is_full() {
+        let attachments_bytes = core.snapshots.attachments().disk_bytes();
+        if log_bytes != self.log_bytes
+            || attachments_bytes != self.attachments_bytes
+            || core.log.is_full()
+        {
             let snapshots_bytes = core.snapshots.disk_bytes().await;
             let (used_bytes, freeing_bytes) = core.log.disk_used().await;
             *self = Space {
                 log_bytes,
                 snapshots_bytes: snapshots_bytes
                     .map_or(self.snapshots_bytes, |it| it + freeing_bytes),
+                attachments_bytes,
                 free_bytes: core.log.free_bytes().await,
                 used_bytes,
             };
@@ -89,7 +108,7 @@ impl Space {
         if self.free_bytes == 0 {
             return 0;
         }
-        let own = self.log_bytes + self.snapshots_bytes;
+        let own = self.log_bytes + self.snapshots_bytes + self.attachments_bytes;
         let available = self.free_bytes.saturating_add(own);
         let others = self.used_bytes.saturating_sub(own);
         let disk = u128::from(available.saturating_add(others));
@@ -101,7 +120,23 @@ impl Space {
     pub fn limits(&self, core: &Core, snapshot: Option<&Stored>) -> Limits {
         let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
         let bytes = snapshot.map_or(0, Stored::bytes);
-        Limits::new(max, bytes, self.share(bytes))
+        let attached = snapshot.map_or(0, Stored::attached_bytes);
+        let space = self
+            .share(bytes + attached)
+            .saturating_sub(self.attachments_bytes);
+        Limits::new(max, bytes, attached, space)
+    }
+
+    /// Returns the free space that attachments must leave, so that the log can reach its target size
+    /// and then be compacted. The log and the data keep growing until the snapshot is complete.
+    pub fn reserve(&self, core: &Core) -> u64 {
+        let current = core.snapshots.current();
+        let target = self.limits(core, current.as_ref()).target;
+        let log = target
+            .saturating_add(target / 2)
+            .saturating_sub(self.log_bytes);
+        let file = current.as_ref().map_or(0, Stored::bytes);
+        log.saturating_add(file + file / 2 + 2 * core.config.segment_bytes)
     }
 }
 
@@ -123,11 +158,12 @@ mod tests {
                 let space = Space {
                     log_bytes,
                     snapshots_bytes,
+                    attachments_bytes: 0,
                     free_bytes: disk - used_bytes,
                     used_bytes,
                 };
                 assert_eq!(
-                    Limits::new(1, 80, space.share(80)).extension,
+                    Limits::new(1, 80, 0, space.share(80)).extension,
                     extension,
                     "{what}"
                 );
@@ -136,10 +172,18 @@ mod tests {
     }
 
     #[test]
+    fn attachments_extend_retention_but_hardly_the_interval() {
+        let ample = Limits::new(1, 80, 8000, 90_000);
+        assert_eq!((ample.target, ample.extension), (10, 160));
+        assert!(ample.bytes(ABSENT) >= 8080 / 4);
+        assert!(2 * 80 + Limits::new(1, 80, 8000, 900).bytes(SLOW_MEMBER) <= 900);
+    }
+
+    #[test]
     fn only_space_beyond_the_required_size_extends_the_log() {
         // Two snapshots of 80 and a log of 60 are required.
         for (disk, extension) in [(100, 0), (220, 0), (240, 10), (300, 40), (9000, 40)] {
-            let limits = Limits::new(1, 80, disk);
+            let limits = Limits::new(1, 80, 0, disk);
             assert_eq!((limits.target, limits.extension), (10, extension));
             assert!(2 * 80 + limits.bytes(SLOW_MEMBER) <= disk.max(220));
         }

@@ -23,7 +23,7 @@ fn is_short_of_space(core: &Core, witness: &SnapshotAdvice, stored: &Stored) -> 
     // The witness may not be asked again until the log has grown by its target size.
     let ahead = Space::default().limits(core, Some(stored)).target;
     // Every entry may add to the data.
-    let next = (stored.bytes() + core.log.bytes_after(stored.index())).saturating_add(ahead);
+    let next = (stored.total_bytes() + core.log.bytes_after(stored.index())).saturating_add(ahead);
     let free = witness.free_bytes.saturating_sub(ahead);
     free.saturating_sub(core.config.segment_bytes) <= next.saturating_add(next / 2)
 }
@@ -77,7 +77,7 @@ async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, mut witness: 
     let advice = witness.ask(core).await;
     let is_short = is_short_of_space(core, &advice, stored);
     // A transfer pays only if the snapshot is smaller than the log that it replaces.
-    if advice.log_bytes < stored.bytes() && !is_short {
+    if advice.log_bytes < stored.total_bytes() && !is_short && !advice.has_damage {
         return;
     }
     let _hurry = is_short.then(|| core.context.disk.pacer().hurry());

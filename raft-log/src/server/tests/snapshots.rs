@@ -236,7 +236,10 @@ async fn waiting_snapshot_is_discarded_if_the_disk_has_filled_up() {
         last_log_id: Some(log_id(1, leader, 9)),
         ..SnapshotMeta::default()
     };
-    let stored = core.snapshots.complete(meta, path.clone(), 0).await;
+    let stored = core
+        .snapshots
+        .complete(meta, path.clone(), 0, Default::default())
+        .await;
     let stored = stored.expect("it has come");
     let vote = Vote {
         leader_id: LeaderId {

@@ -17,14 +17,16 @@ use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::{Disk, read_all};
 use holdfast_raft_log::{
-    Admission, App, Committed, Credentials, Dialing, EntryId, Group, GroupConfig, Leadership,
-    LeadershipId, Links, Place, RaftServer, Role, SnapshotInfo, SnapshotTask, SnapshotWriter,
+    Admission, App, Attachment, Committed, Credentials, Dialing, EntryId, Group, GroupConfig,
+    Leadership, LeadershipId, Links, Place, RaftServer, Role, SnapshotInfo, SnapshotTask,
+    SnapshotWriter,
 };
 
 pub const SHARD: ShardId = ShardId([5; 20]);
 
-#[derive(Clone, Default, Debug, PartialEq)]
+#[derive(Clone, Default, Debug)]
 pub struct List {
+    pub attached: Vec<Attachment>,
     pub items: Vec<String>,
     pub last: Option<EntryId>,
     pub installed: usize,
@@ -78,6 +80,7 @@ impl App for ListApp {
             let mut file = SnapshotWriter::create(&*app.disk, &path).await?;
             app.wait_while(|list| list.is_saving).await;
             file.append(Bytes::from(list.items.join("\n"))).await?;
+            file.attach(list.attached);
             file.finish(last).await
         }))
     }
@@ -93,6 +96,7 @@ impl App for ListApp {
             .map(str::to_owned)
             .collect();
         list.last = Some(snapshot.last);
+        list.attached = snapshot.attachments();
         list.installed += 1;
         Ok(())
     }

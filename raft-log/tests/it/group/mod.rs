@@ -1,5 +1,6 @@
 //! Integration tests of groups that run on tokio over loopback.
 
+mod attachments;
 mod damage;
 mod disk_load;
 mod elections;
