@@ -132,9 +132,11 @@ impl Space {
     pub fn reserve(&self, core: &Core) -> u64 {
         let current = core.snapshots.current();
         let target = self.limits(core, current.as_ref()).target;
-        let log = target
-            .saturating_add(target / 2)
-            .saturating_sub(self.log_bytes);
+        // On a disk that is too small for the target size, attachments still get a share.
+        let own = self.log_bytes + self.snapshots_bytes + self.attachments_bytes;
+        let log_max = self.free_bytes.saturating_add(own) / 2;
+        let log = target.saturating_add(target / 2).min(log_max);
+        let log = log.saturating_sub(self.log_bytes);
         let file = current.as_ref().map_or(0, Stored::bytes);
         log.saturating_add(file + file / 2 + 2 * core.config.segment_bytes)
     }
