@@ -150,12 +150,9 @@ impl Clock {
         let wanted = used_bytes.saturating_sub(limit - limit / HEADROOM_DIVISOR);
         self.advance(engine, sink, used_bytes, limit, wanted);
 
-        let (ahead, cached) = (
-            AHEAD_SEGMENTS * env.segment_bytes,
-            engine.tier_stats().cached_bytes,
-        );
-        let is_near =
-            wanted > 0 || limit - used_bytes < limit / HEADROOM_DIVISOR + ahead.min(limit / 8);
+        let ahead = (AHEAD_SEGMENTS * env.segment_bytes).min(limit / 8);
+        let cached = engine.tier_stats().cached_bytes;
+        let is_near = wanted > 0 || limit - used_bytes < limit / HEADROOM_DIVISOR + ahead;
         let is_rested = env.now_ms >= self.front.rests_until_ms;
         let is_behind = cached < ahead || self.is_revolution_due;
         let writes = match self.phase {

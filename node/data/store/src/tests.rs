@@ -157,7 +157,8 @@ impl Node {
 
 fn spills_fetches_and_drains(mut node: Node) {
     node.set_sized(0, 1 << 20);
-    assert_eq!(node.load(1..400), Verdict::Progressing);
+    node.set(1..400);
+    assert_eq!(node.make_room(), Verdict::Progressing);
     assert!(node.fits());
     let members = Vec::from_iter((0..1000).map(|it| format!("member{it}")));
     for member in &members {
