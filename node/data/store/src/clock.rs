@@ -116,7 +116,8 @@ impl Clock {
             return Verdict::Progressing;
         };
         // Without a margin, each deletion would cause a tiny segment.
-        let margin = (engine.tier_stats().live_bytes() / HEADROOM_DIVISOR).min(env.segment_bytes);
+        let margin =
+            (engine.tier_stats().live_bytes() / HEADROOM_DIVISOR).min(env.segment_bytes / 4);
         let has_room = allowance.bytes().saturating_sub(allowed_bytes) > margin;
         match verdict {
             _ if spiller.is_failing() => Verdict::DiskFull,
