@@ -18,7 +18,8 @@ use crate::load::KEYS_EFFECT;
 use crate::outline::Outline;
 use crate::repair::StaleKeys;
 use crate::rng::Rng;
-use crate::spec::Command;
+use crate::spec::{Command, CommandSpec};
+use crate::tier::{ReadFailure, UNREADABLE};
 
 /// State that carries over from one chunk of an effect stream to the next.
 #[derive(Debug)]
@@ -77,6 +78,9 @@ pub enum ApplyError {
     /// The command failed on this replica with the given error.
     #[error("effect '{command}' was refused: {error}")]
     Refused { command: String, error: String },
+    /// The command needs a cold value that cannot be read, and has changed nothing.
+    #[error("{0}")]
+    Unreadable(Box<ReadFailure>),
 }
 
 /// Control commands in the replication stream that have no effect on the data.
@@ -189,6 +193,31 @@ fn each_batch<'a>(
         Some((at, _)) => Err(ApplyError::Malformed(*at)),
         None => Ok(()),
     }
+}
+
+/// Returns the argument of `SELECT`.
+fn selected(argv: &[&[u8]]) -> Option<u16> {
+    holdfast_resp::parse_i64(argv.get(1)?)?.try_into().ok()
+}
+
+/// Calls `each` with the data commands in `effects` and their databases, starting in `db`.
+pub(crate) fn each_effect(
+    effects: &[u8],
+    db: &mut u16,
+    mut each: impl FnMut(u16, &CommandSpec, &[&[u8]]),
+) {
+    // Malformed effects are reported when they are applied.
+    let _ = each_batch(&mut RequestParser::new(), effects, &[], |batch| {
+        for argv in batch.iter() {
+            let name = argv.first().copied().unwrap_or_default();
+            if let Some(command) = Engine::command(name) {
+                each(*db, &command.resolve(argv).spec, argv);
+            } else if name.eq_ignore_ascii_case(SELECT.as_bytes()) {
+                *db = selected(argv).unwrap_or(*db);
+            }
+        }
+        Ok(())
+    });
 }
 
 /// Effects are applied regardless of this engine's configuration: the originating node's checks are
@@ -328,11 +357,7 @@ impl Engine {
         let name = argv.first().copied().unwrap_or_default();
         let Some(command) = Engine::command(name) else {
             if name.eq_ignore_ascii_case(SELECT.as_bytes()) {
-                let db = argv
-                    .get(1)
-                    .and_then(|n| holdfast_resp::parse_i64(n))
-                    .and_then(|n| u16::try_from(n).ok());
-                state.db = db.ok_or_else(|| ApplyError::Refused {
+                state.db = selected(argv).ok_or_else(|| ApplyError::Refused {
                     command: text(name),
                     error: "ERR DB index is out of range".into(),
                 })?;
@@ -374,6 +399,11 @@ impl Engine {
             let error = text(state.reply.strip_prefix(b"-").unwrap_or(&state.reply))
                 .trim_end()
                 .to_string();
+            if error == UNREADABLE
+                && let Some(failure) = self.take_read_failure()
+            {
+                return Err(ApplyError::Unreadable(Box::new(failure)));
+            }
             return Err(ApplyError::Refused {
                 command: text(name),
                 error,

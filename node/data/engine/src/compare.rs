@@ -11,8 +11,11 @@
 //! A range can end between any two items, so its cost does not depend on the size of a slot or a
 //! value. The order depends on the hash seeds, but not on encodings or on the size of a table.
 //!
-//! A value contributes the sum of its items' hashes, which does not depend on its key or expiry. A
-//! value that is not in memory can therefore be represented by a stored sum.
+//! A value contributes the sum of its items' hashes, which does not depend on its key or expiry.
+//!
+//! With [tiering](crate::tier), either node may have a value only on its disk. Every value that may
+//! be cold is therefore a single item: a 16-bit *fingerprint* of its size and its first items, which
+//! is stored with its location. Key files store it too, so it must not change between releases.
 //!
 //! These digests detect accidents, not attacks, and are unrelated to [`crate::digest`].
 
@@ -22,6 +25,7 @@ mod window;
 use crate::engine::Engine;
 use crate::keyspace::entry::Entry;
 use crate::types::record_segment::factors_fingerprint;
+pub(crate) use window::fingerprint;
 pub use window::{Offset, Window};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -90,10 +94,16 @@ pub fn member_order() -> u64 {
 }
 
 impl Engine {
+    fn uses_fingerprints(&self) -> bool {
+        self.config.is_tiered || self.has_cold()
+    }
+
     /// Identifies the order of the keys and the version of the digests. Engines can be compared if
     /// they return the same number.
     pub fn key_order(&self) -> Option<u64> {
-        let seed = self.hasher.hash(VERSION) ^ u64::from(self.config.cluster);
+        let seed = self.hasher.hash(VERSION)
+            ^ u64::from(self.config.cluster)
+            ^ u64::from(self.uses_fingerprints()) << 1;
         (self.config.shares_cursors).then(|| xxh3_64_with_seed(VERSION, seed))
     }
 
@@ -115,7 +125,7 @@ impl Engine {
                 if (window.is_spent() || digests.len() >= budget.keys) && key > range.from.key {
                     return (digests, Cursor::before(key));
                 }
-                let (digest, stop) = window.digest(key, entry);
+                let (digest, stop) = window.digest(key, entry, self.uses_fingerprints());
                 let name = entry.key();
                 digests.extend(digest.map(|digest| KeyDigest { key, name, digest }));
                 if let Some(offset) = stop {

@@ -21,6 +21,8 @@ pub struct EngineConfig {
     /// Whether expensive commands add their results to their effects, which makes the effects
     /// cheaper to apply.
     pub logs_results: bool,
+    /// Whether values may spill (`ext-storage-enabled`), which changes how copies are compared.
+    pub is_tiered: bool,
     /// Maximum string length in bytes (`proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
     /// Expired keys are propagated as `UNLINK` instead of `DEL` (`lazyfree-lazy-expire`).
@@ -141,6 +143,7 @@ impl Default for EngineConfig {
             hash_seed: [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344],
             shares_cursors: false,
             logs_results: false,
+            is_tiered: false,
             bulk_bytes_max: 512 * 1024 * 1024,
             lazyfree_lazy_expire: true,
             lazyfree_lazy_user_del: true,

@@ -16,12 +16,13 @@ use crate::digest::ValueDigest;
 use crate::effects::Effects;
 use crate::engine::Engine;
 use crate::fanout::Part;
-use crate::keyspace::place;
+use crate::keyspace::entry::Entry;
 use crate::keyspace::terms::KeyFilter;
 use crate::rng::Rng;
 use crate::spec::CommandSpec;
 use crate::task::{Permit, Tasks};
-use crate::value::{Content, Value, ValueRef};
+use crate::tier::Stored;
+use crate::value::{Content, Type, Value, ValueRef};
 use holdfast_heap::{Mover, Relocate};
 
 pub use cache::{Cache, CacheLoader, CacheStatus, Saved};
@@ -110,6 +111,12 @@ pub trait Derived: Any + Relocate + Send {
     /// Estimates the memory that this state holds for an existing key.
     fn key_bytes(&self, db: u16, key: &[u8]) -> usize;
 
+    /// Returns whether this state reads such a value at any time, so that it must not spill.
+    fn keeps_resident(&self, db: u16, key: &[u8], ty: Type) -> bool;
+
+    /// Lists the cold keys that must be fetched before this state can catch up. They are few.
+    fn each_awaited(&self, each: &mut dyn FnMut(u16, &[u8]));
+
     /// Returns the initial state for the engine that replaces the current one.
     fn successor(&self) -> Box<dyn Derived>;
 }
@@ -174,6 +181,18 @@ impl States {
 
     pub fn on_database(&mut self, db: Option<u16>) {
         self.all.iter_mut().for_each(|it| it.on_database(db));
+    }
+
+    pub fn keeps_resident(&self, db: u16, entry: &Entry) -> bool {
+        self.is_active
+            && self
+                .all
+                .iter()
+                .any(|it| it.keeps_resident(db, entry.key(), entry.ty()))
+    }
+
+    pub fn each_awaited(&self, each: &mut dyn FnMut(u16, &[u8])) {
+        self.all.iter().for_each(|it| it.each_awaited(each));
     }
 
     pub fn successor(&self) -> States {
@@ -419,10 +438,16 @@ impl Engine {
 
     /// Returns a key's value and expiry, even if the key is expired or hidden. Does not count as an
     /// access.
-    pub fn stored(&self, db: u16, key: &[u8]) -> Option<(ValueRef<'_>, Option<u64>)> {
-        let place = place(self.hasher, self.config.cluster, None, key);
-        let entry = self.dbs.get(usize::from(db))?.find(place, key)?;
-        Some((entry.value(), entry.expiry()))
+    pub fn stored(&self, db: u16, key: &[u8]) -> Option<(Stored<'_>, Option<u64>)> {
+        let entry = self.entry(db, key)?;
+        Some((self.slabs.segments.stored(entry), entry.expiry()))
+    }
+
+    /// Like [`stored`](Self::stored), for a caller that looks for a value that cannot spill. A cold
+    /// value counts as missing.
+    pub fn resident(&self, db: u16, key: &[u8]) -> Option<(ValueRef<'_>, Option<u64>)> {
+        let entry = self.entry(db, key)?;
+        Some((entry.value().ok()?, entry.expiry()))
     }
 
     /// Calls `each` for the next few keys, including expired and hidden ones. Returns the cursor to

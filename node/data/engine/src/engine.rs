@@ -95,6 +95,7 @@ pub struct Engine {
     pub catalog: Catalog,
     /// The defragmentation run in progress, if any.
     pub(crate) defrag: Option<crate::defrag::Run>,
+    pub(crate) tier: crate::tier::Tier,
     /// Backing memory for all entries. Declared last so that it is dropped last.
     pub(crate) slabs: Slabs,
 }
@@ -134,6 +135,7 @@ impl Engine {
             decoded: None,
             catalog: Catalog::default(),
             defrag: None,
+            tier: Default::default(),
             slabs,
         }
     }
@@ -331,6 +333,10 @@ impl Engine {
         } else if command.spec.flags.has(Flags::DENYOOM) && call.spare_bytes() == 0 {
             // Unlike `maxmemory`, this also stops a script or transaction that has already written.
             Err(CmdError::NO_MEMORY)
+        } else if (self.has_locations() || self.tier.is_eager())
+            && let Err(error) = self.prepare_values(&command.spec, call)
+        {
+            Err(error)
         } else {
             (command.run)(self, call)
         };

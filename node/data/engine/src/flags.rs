@@ -194,6 +194,10 @@ bit_set! {
         NODE_SPECIFIC = "node_specific",
         /// May return fields of a hash although its further arguments do not name them.
         ANY_FIELD = "any_field",
+        /// Does not read the values of its keys, which may therefore stay [cold](crate::tier).
+        NO_VALUE = "no_value",
+        /// Reads its key's value only with the `GET` or comparison options of `SET`.
+        VALUE_ON_REQUEST = "value_on_request",
     }
 }
 

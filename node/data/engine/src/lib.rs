@@ -33,6 +33,8 @@
 //! - Writing: use [`Engine::write`] for existing keys, or [`Engine::write_or_create`]. Validate all
 //!   arguments before creating a key. Call [`Engine::delete`] when a value becomes empty, and
 //!   [`Engine::set_value`] to replace a value.
+//! - Tiering: the values of the declared keys are in memory, unless the row has the flag `no_value`.
+//!   Call [`Engine::require`] for any other key, before changing anything.
 //! - Propagation: report each modified key with [`Call::modified`], which also adds it to the
 //!   [change feed](changes) and causes the command to be propagated verbatim. If that would not be
 //!   deterministic or minimal, use [`Call::rewrite`]: `SPOP` → `SREM`, `BLPOP` → `LPOP`,
@@ -104,6 +106,7 @@ pub mod snapshot;
 pub mod spec;
 pub mod task;
 mod terms;
+pub mod tier;
 pub mod types;
 pub mod value;
 

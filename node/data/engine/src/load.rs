@@ -7,10 +7,13 @@
 
 mod insert;
 
+use std::sync::Arc;
+
 use crate::evict::AccessNote;
 use crate::keyspace::entry::{INLINE_MAX, NEVER};
 use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::{Place, place};
+use crate::tier::{Handle, Location};
 use crate::value::{StrValue, Type, Value, ValueRef};
 use holdfast_heap::Chunk;
 use holdfast_resp::parse_i64;
@@ -29,6 +32,8 @@ enum Content {
     Bytes(u32),
     Int(i64),
     Other(Value),
+    /// The segment number is an index into [`LoadBatch::segments`].
+    Cold(Location),
 }
 
 impl Content {
@@ -36,6 +41,7 @@ impl Content {
         match self {
             Content::Bytes(_) | Content::Int(_) => Type::Str,
             Content::Other(value) => value.ty(),
+            Content::Cold(location) => location.summary.ty(),
         }
     }
 }
@@ -59,6 +65,8 @@ pub struct LoadBatch {
     placer: Placer,
     bytes: Vec<u8>,
     keys: Vec<LoadKey>,
+    /// The segments of the file. Sharing the list avoids updating a reference count for each key.
+    segments: Option<Arc<Vec<Handle>>>,
     /// Memory that the engine takes when it needs more; see [`LoadBatch::prefault`].
     memory: Option<Chunk>,
     /// Whether the engine that last loaded this batch is large enough to use `memory`.
@@ -84,6 +92,7 @@ impl LoadBatch {
             placer,
             bytes: Vec::new(),
             keys: Vec::new(),
+            segments: None,
             memory: None,
             wants_memory: false,
         }
@@ -137,7 +146,7 @@ impl LoadBatch {
     ) -> Option<(u16, Vec<u8>, Option<u64>, Value)> {
         let at = self.keys.iter().position(|it| match &it.content {
             Content::Other(value) => test(self.name_of(it), value.as_ref()),
-            Content::Bytes(_) | Content::Int(_) => false,
+            Content::Bytes(_) | Content::Int(_) | Content::Cold(_) => false,
         })?;
         let db = u16::try_from(self.keys[at].db).ok()?;
         let key = self.keys.remove(at);
@@ -159,6 +168,7 @@ impl LoadBatch {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES_MAX);
         self.keys.clear();
+        self.segments = None;
     }
 
     /// Adds a key with a string value.
@@ -181,6 +191,24 @@ impl LoadBatch {
     /// Adds a key with an integer value.
     pub fn push_int(&mut self, head: &LoadHead<'_>, value: i64) {
         self.push_content(head, Content::Int(value));
+    }
+
+    /// Adds a key with a cold value in one of `segments`. Within a batch, that list may only grow.
+    #[inline]
+    pub fn push_cold(
+        &mut self,
+        head: &LoadHead<'_>,
+        segments: &Arc<Vec<Handle>>,
+        location: Location,
+    ) {
+        if !self
+            .segments
+            .as_ref()
+            .is_some_and(|it| Arc::ptr_eq(it, segments))
+        {
+            self.segments = Some(segments.clone());
+        }
+        self.push_content(head, Content::Cold(location));
     }
 
     /// Adds a key with a value of any type.

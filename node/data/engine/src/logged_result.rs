@@ -54,7 +54,12 @@ impl Engine {
         if !self.config.logs_results || !call.fx.enabled() {
             return;
         }
-        let len_of = |key: &&[u8]| self.peek_value(call, key).map_or(0, |it| it.elements());
+        let len_of = |key: &&[u8]| {
+            self.peek_value(call, key)
+                .ok()
+                .flatten()
+                .map_or(0, |it| it.elements())
+        };
         let mut lens = inputs.iter().map(len_of);
         let examined = match examines {
             Examines::All => lens.sum(),

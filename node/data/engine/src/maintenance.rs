@@ -2,12 +2,11 @@
 //! whole slots.
 
 use crate::call::Call;
-use crate::digest::ValueDigest;
 use crate::effects::{Cause, Effects};
 use crate::engine::Engine;
 use crate::events::EventClass;
 use crate::garbage::Reaper;
-use crate::keyspace::entry::{Entry, FREE_AT_ONCE};
+use crate::keyspace::entry::{Cold, Entry, FREE_AT_ONCE};
 use crate::keyspace::table::Table;
 use crate::keyspace::{Db, Place, field_index, place};
 use crate::repair::KeyNames;
@@ -194,7 +193,7 @@ impl Engine {
             && !self.is_hidden(place.slot)
             && let Some(entry) = space.and_then(|space| space.find(place, key))
             && field_index::noted(entry) <= soon_ms
-            && let ValueRef::Hash(hash) = entry.value()
+            && let Ok(ValueRef::Hash(hash)) = entry.value()
         {
             let mut gone: Vec<Box<[u8]>> = match named {
                 Some(named) => {
@@ -222,7 +221,7 @@ impl Engine {
         let space = self.dbs.get(usize::from(db));
         let entry = space.and_then(|space| space.find(place, key));
         entry.is_some_and(|entry| match entry.value() {
-            ValueRef::Hash(hash) => hash.next_due() <= now_ms + LATE_MS,
+            Ok(ValueRef::Hash(hash)) => hash.next_due() <= now_ms + LATE_MS,
             _ => false,
         })
     }
@@ -243,10 +242,11 @@ impl Engine {
         let Some(entry) = space.find_mut(place, key) else {
             return 0;
         };
-        self.snapshots.secure(db, place.slot, entry);
+        self.snapshots
+            .secure(db, place.slot, entry, &self.slabs.segments);
         self.retained.keep(db, entry);
         self.uncommitted.note(key);
-        let ValueMut::Hash(hash) = entry.value_mut() else {
+        let Ok(ValueMut::Hash(hash)) = entry.value_mut() else {
             return 0;
         };
         let gone = take(hash);
@@ -402,7 +402,8 @@ impl Engine {
 
     /// Advances a snapshot by about `budget_keys` keys.
     pub fn snapshot_step(&mut self, id: SnapshotId, budget_keys: usize) -> SnapshotProgress {
-        self.snapshots.step(id, budget_keys, &mut self.dbs)
+        self.snapshots
+            .step(id, budget_keys, &mut self.dbs, &self.slabs.segments)
     }
 
     /// Returns whether any snapshot is in progress.
@@ -436,7 +437,8 @@ impl Engine {
     /// Passes snapshots the next chunk of a value that a write is waiting for. Returns whether more
     /// remains.
     pub fn snapshot_give_piece(&mut self) -> bool {
-        self.snapshots.give_piece(&mut self.dbs)
+        self.snapshots
+            .give_piece(&mut self.dbs, &self.slabs.segments)
     }
 
     /// Returns the bytes buffered in the fullest sink of any running snapshot. A step feeds every
@@ -666,46 +668,12 @@ impl Engine {
         }
     }
 
-    /// Returns a digest of all data that matches Valkey's `DEBUG DIGEST`. Expired keys that have
-    /// not been deleted yet are included, since replicas at the same offset hold the same ones.
-    pub fn digest(&self) -> [u8; 20] {
-        let mut total = ValueDigest::new();
-        for (number, db) in self.dbs.iter().enumerate().filter(|(_, db)| db.len() > 0) {
-            total.mix(&(number as u32).to_be_bytes());
-            for slot in 0..db.tables_len() {
-                if let Some(table) = db.table(slot) {
-                    table.for_each(&mut |entry| {
-                        let mut one = ValueDigest::new();
-                        one.mix(entry.key());
-                        value_digest(entry, &mut one);
-                        total.xor(&one.0);
-                    });
-                }
-            }
-        }
-        total.0
-    }
-
-    /// Returns the digest of a key's value (`DEBUG DIGEST-VALUE`), or zeros if the key is missing.
-    pub fn digest_value(&self, db: u16, key: &[u8]) -> [u8; 20] {
-        let mut one = ValueDigest::new();
-        let place = place(self.hasher, self.config.cluster, None, key);
-        if let Some(entry) = self
-            .dbs
-            .get(usize::from(db))
-            .and_then(|db| db.find(place, key))
-        {
-            value_digest(entry, &mut one);
-        }
-        one.0
-    }
-
     /// Returns the type of an existing, unexpired key. Used to check whether a blocked client can
     /// proceed.
     pub fn key_type(&self, db: u16, key: &[u8], now_ms: u64) -> Option<Type> {
         let place = place(self.hasher, self.config.cluster, None, key);
         let entry = self.dbs.get(usize::from(db))?.find(place, key)?;
-        (entry.expire_at_ms() >= now_ms).then(|| entry.value().ty())
+        (entry.expire_at_ms() >= now_ms).then(|| entry.ty())
     }
 
     /// Returns the average TTL in milliseconds of the keys with an expiry, or 0 if there are none.
@@ -732,7 +700,13 @@ impl Engine {
     /// describe.
     pub fn describe_table(&self, db: u16, key: &[u8]) -> Option<String> {
         let place = place(self.hasher, self.config.cluster, None, key);
-        match self.dbs.get(usize::from(db))?.find(place, key)?.value() {
+        match self
+            .dbs
+            .get(usize::from(db))?
+            .find(place, key)?
+            .value()
+            .ok()?
+        {
             ValueRef::Set(set) => set.describe_table(),
             ValueRef::Zset(ZsetValue::Ordered(ordered)) => Some(ordered.describe_table()),
             _ => None,
@@ -740,12 +714,17 @@ impl Engine {
     }
 
     /// Returns the `DEBUG OBJECT` details of a value, even if the key has expired. Costs as much as
-    /// a `DUMP`.
+    /// a `DUMP`. Returns `None` for a cold value.
     pub fn value_info(&self, db: u16, key: &[u8]) -> Option<ValueInfo> {
         /// `DUMP` framing: the type byte before the value, and the version and checksum after it.
         const FRAME_BYTES: usize = 11;
         let place = place(self.hasher, self.config.cluster, None, key);
-        let value = self.dbs.get(usize::from(db))?.find(place, key)?.value();
+        let value = self
+            .dbs
+            .get(usize::from(db))?
+            .find(place, key)?
+            .value()
+            .ok()?;
         let list = match value {
             ValueRef::List(list) => list
                 .nodes_and_bytes()
@@ -770,7 +749,10 @@ impl Engine {
             expire_at_ms: entry.expiry(),
             idle_s: entry.idle_s(call.now_ms),
             entry_bytes: entry.own_bytes(),
-            value_bytes: entry.value().memory(),
+            value_bytes: match entry.value() {
+                Ok(value) => value.memory(),
+                Err(Cold) => entry.cold_location().len as usize,
+            },
         })
     }
 }
@@ -794,15 +776,6 @@ pub struct KeyInfo {
     pub idle_s: u32,
     /// Size of the entry in bytes, excluding memory owned by a collection.
     pub entry_bytes: usize,
-    /// Approximate bytes that a collection uses outside the entry.
+    /// Approximate bytes that a collection uses outside the entry, or a cold value on the disk.
     pub value_bytes: usize,
-}
-
-fn value_digest(entry: &Entry, digest: &mut ValueDigest) {
-    let value: ValueRef<'_> = entry.value();
-    digest.mix(&value.ty().number().to_be_bytes());
-    value.digest(digest);
-    if entry.expiry().is_some() {
-        digest.xor(b"!!expire!!");
-    }
 }

@@ -6,7 +6,7 @@
 //!
 //! - An effect that names no stale key is applied as usual.
 //! - An effect that names a stale key is skipped, because it could fail or copy a wrong value. All
-//!   its other keys become stale too.
+//!   its other keys become stale too. The same applies to an effect whose cold value is unreadable.
 //!
 //! Every key that is not stale therefore has the correct value after each effect. Keys are tracked
 //! by name in all databases at once, so `MOVE` and `SWAPDB` need no special handling.
@@ -46,7 +46,7 @@ impl StaleKeys {
         &self.names
     }
 
-    fn insert(&mut self, key: &[u8]) {
+    pub fn insert(&mut self, key: &[u8]) {
         if !self.names.contains(key) {
             self.names.insert(key.into());
             self.added += 1;
@@ -86,17 +86,19 @@ impl Engine {
         if found.is_err() || spec.has_unknown_keys() || is_keyless_write {
             return Err(refused("it does not name all of its keys"));
         }
-        let is_skipped = keys.iter().any(|key| stale.names.contains(*key));
+        let is_skipped = keys.iter().any(|key| stale.names.contains(*key))
+            || match self.apply_one(argv, state, now_ms) {
+                Err(ApplyError::Unreadable(_)) => true,
+                result => result.map(|()| false)?,
+            };
         if is_skipped {
             keys.iter().for_each(|key| stale.insert(key));
             state.fx.logged_result = None;
-        } else {
-            self.apply_one(argv, state, now_ms)?;
         }
         // Only a key that has links can be changed without being named. The type of a stale key is
         // unknown, but the others must hold such a type for the command to follow any link.
         let is_linkable = |key: &&[u8]| {
-            let value = self.stored(state.db, key).map(|it| it.0);
+            let value = self.resident(state.db, key).map(|it| it.0);
             matches!(value, Some(ValueRef::Boxed(value)) if value.links_keys())
         };
         if spec.flags.has(Flags::FOLLOWS_LINKS)
@@ -121,7 +123,7 @@ impl Engine {
     pub fn drop_huge(&mut self, names: &KeyNames, stale: &mut StaleKeys) {
         for db in self.used_databases() {
             for key in names {
-                let stored = self.stored(db, key);
+                let stored = self.resident(db, key);
                 if stored.is_some_and(|(value, _)| crate::snapshot::is_huge(value)) {
                     self.remove(db, place(self.hasher, self.config.cluster, None, key), key);
                     stale.insert(key);
@@ -133,7 +135,7 @@ impl Engine {
     /// Replaces the keys in `names`, and all definitions, with those of `source`. Keys that
     /// `source` lacks are deleted. The replaced keys are no longer stale.
     ///
-    /// `source` must hold the state at the position that this engine has applied.
+    /// `source` must hold the state at the position that this engine has applied, all in memory.
     pub fn replace_stale(
         &mut self,
         stale: &mut StaleKeys,

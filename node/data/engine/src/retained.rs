@@ -68,13 +68,15 @@ impl OldValues {
         if !is_covered || self.values.contains_key(key) || injected("query_reads_new_values") {
             return;
         }
-        let bytes = ENTRY_BYTES + key.len() + entry.value().memory();
+        // Tasks read only indexed documents, which are resident.
+        let Ok(value) = entry.value() else { return };
+        let bytes = ENTRY_BYTES + key.len() + value.memory();
         self.bytes += bytes;
         if self.bytes > self.memory.room().max(holdfast_resp::UNCHECKED_BYTES) {
             self.bytes = RETAINED_BYTES_MAX + 1;
         }
         if self.bytes <= RETAINED_BYTES_MAX {
-            let old = (entry.value().to_value(), entry.expiry());
+            let old = (value.to_value(), entry.expiry());
             self.values.insert(key.into(), old);
             // The allocator rounds sizes up.
             self.charge.add(bytes + bytes / 8);

@@ -33,6 +33,7 @@ use crate::keyspace::slabs::Slabs;
 use crate::keyspace::table::Table;
 use crate::repair::KeyNames;
 use crate::slots::SlotFilter;
+use crate::tier::{SegmentState, Segments};
 use crate::value::{StrRef, Value, ValueRef};
 use frozen::FrozenMemory;
 pub use frozen::is_divisible;
@@ -104,7 +105,7 @@ fn mean_key_bytes(tables: &[(u16, Table)]) -> usize {
     let entries = tables.flat_map(|it| (0..it.groups()).flat_map(|at| it.entries(at)));
     let (mut count, mut bytes, mut huge) = (0, 0, 0);
     for entry in entries.take(SAMPLES) {
-        let size = entry.own_bytes() + entry.value().memory();
+        let size = entry.own_bytes() + entry.value().map_or(0, ValueRef::memory);
         if size > SAMPLE_BYTES && huge == 0 {
             // This value may be the only huge one, so it counts once.
             huge = size;
@@ -218,35 +219,37 @@ impl Snapshots {
     /// Must be called when a command reads an entry. Captures the entry if the command's effects
     /// may depend on it.
     #[inline]
-    pub fn secure_read(&mut self, db: u16, slot: u16, entry: &mut Entry) {
+    pub fn secure_read(&mut self, db: u16, slot: u16, entry: &mut Entry, segments: &Segments) {
         if self.reads_matter {
-            self.secure(db, slot, entry);
+            self.secure(db, slot, entry, segments);
         }
     }
 
     /// Passes an entry to all running snapshots that still need it. Must be called before the entry
     /// is modified or removed.
     #[inline]
-    pub fn secure(&mut self, db: u16, slot: u16, entry: &mut Entry) {
+    pub fn secure(&mut self, db: u16, slot: u16, entry: &mut Entry, segments: &Segments) {
         if self.frozen.is_in_use() {
             self.make_room_to_change(entry);
         }
         if !entry.is_at(self.epoch) {
-            self.capture(self.databases.lasting(db), slot, entry);
+            self.capture(self.databases.lasting(db), slot, entry, segments);
         }
     }
 
     #[inline(never)]
-    fn capture(&mut self, db: u16, slot: u16, entry: &mut Entry) {
+    fn capture(&mut self, db: u16, slot: u16, entry: &mut Entry, segments: &Segments) {
         if self.freeze(db, slot, entry) {
             return;
         }
         let (running, epoch) = (&mut self.running, self.epoch);
         for snapshot in running.iter_mut().filter(|s| s.lacks(epoch, slot, entry)) {
-            snapshot.sink.on_early(entry.value());
+            if let Ok(value) = entry.value() {
+                snapshot.sink.on_early(value);
+            }
         }
-        large::finish(&mut self.large, running, epoch, db, slot, entry);
-        give(running, epoch, epoch, db, slot, entry);
+        large::finish(&mut self.large, running, epoch, db, slot, entry, segments);
+        give(running, epoch, epoch, db, slot, entry, segments);
         if self.end_overflowed() {
             self.overflows.blame(db, entry, epoch);
         }
@@ -268,7 +271,9 @@ impl Snapshots {
     /// Returns whether a write to the entry should wait for queued values. Queues the entry to be
     /// captured next if it is huge, still needed and cannot be frozen. `room` is the free memory.
     pub fn hurry(&mut self, db: u16, slot: u16, hash: u64, entry: &Entry, room: usize) -> bool {
-        let value = entry.value();
+        let Ok(value) = entry.value() else {
+            return false;
+        };
         if !self.lacks(slot, entry)
             || !large::delays_writes(value, room)
             || self.frozen.admit(value, room).is_some()
@@ -285,14 +290,20 @@ impl Snapshots {
         true
     }
 
+    /// Returns whether a key with this name may be partially captured. The position of the next
+    /// chunk is only valid while the value stays in memory.
+    pub fn is_capturing(&self, key: &[u8]) -> bool {
+        self.large.front().is_some_and(|it| *it.key == *key)
+    }
+
     /// Returns whether a large value was completely captured since the last call.
     pub fn take_gave_large(&mut self) -> bool {
         std::mem::take(&mut self.gave_large)
     }
 
     /// Captures one chunk of the next queued large value. Returns whether any large values remain.
-    pub fn give_piece(&mut self, dbs: &mut [Db]) -> bool {
-        self.large_step(dbs);
+    pub fn give_piece(&mut self, dbs: &mut [Db], segments: &Segments) -> bool {
+        self.large_step(dbs, segments);
         self.end_overflowed();
         !self.large.is_empty()
     }
@@ -432,7 +443,13 @@ impl Snapshots {
         Some(sink)
     }
 
-    pub fn step(&mut self, id: SnapshotId, budget_keys: usize, dbs: &mut [Db]) -> SnapshotProgress {
+    pub fn step(
+        &mut self,
+        id: SnapshotId,
+        budget_keys: usize,
+        dbs: &mut [Db],
+        segments: &Segments,
+    ) -> SnapshotProgress {
         let Some(at) = self.position(id) else {
             return SnapshotProgress::Unknown;
         };
@@ -442,7 +459,7 @@ impl Snapshots {
         while budget > 0 {
             if !self.large.is_empty() {
                 let before = self.pending_bytes();
-                budget -= self.large_step(dbs);
+                budget -= self.large_step(dbs, segments);
                 // A chunk holds at least one element, however long that is.
                 budget -=
                     (self.pending_bytes().saturating_sub(before) >> 20) as isize * KEYS_PER_MIB;
@@ -455,7 +472,7 @@ impl Snapshots {
                 break;
             };
             match item {
-                Work::Named(_) => budget -= self.named_step(at, dbs),
+                Work::Named(_) => budget -= self.named_step(at, dbs, segments),
                 Work::Live { db, slot, cursor } => {
                     let (db_number, slot_number) = (*db, *slot);
                     let Some(db) = dbs
@@ -483,7 +500,7 @@ impl Snapshots {
                             let place = (Place::Live, db_number, slot);
                             if !defer(large, hasher, u32::MAX, place, entry) {
                                 budget -= string_cost(entry);
-                                give(running, epoch, epoch, db_number, slot, entry);
+                                give(running, epoch, epoch, db_number, slot, entry, segments);
                             }
                         }
                     });
@@ -512,7 +529,7 @@ impl Snapshots {
                             let place = (Place::Flushed(id, index), db, slot);
                             if !defer(large, hasher, latest, place, entry) {
                                 budget -= string_cost(entry);
-                                give(running, epoch, latest, db, slot, entry);
+                                give(running, epoch, latest, db, slot, entry, segments);
                             }
                         }
                     });
@@ -535,7 +552,7 @@ impl Snapshots {
     }
 
     /// Captures one chunk of the first large value. Returns the budget cost in keys.
-    fn large_step(&mut self, dbs: &mut [Db]) -> isize {
+    fn large_step(&mut self, dbs: &mut [Db], segments: &Segments) -> isize {
         let Some(first) = self.large.front_mut() else {
             return 0;
         };
@@ -553,10 +570,10 @@ impl Snapshots {
         let entry = table.and_then(|t| t.find_mut(first.hash, |e| *e.key() == *first.key));
         let text = entry.as_deref().map_or(0, string_cost);
         let given = match entry {
-            None => first.give_from(&mut self.running, None),
+            None => first.give_from(&mut self.running, None, segments),
             // The entry was captured when it was modified.
             Some(entry) if entry.is_at(self.epoch) => Given::All,
-            Some(entry) => first.give_piece(&mut self.running, self.epoch, entry),
+            Some(entry) => first.give_piece(&mut self.running, self.epoch, entry, segments),
         };
         if given == Given::All
             && let Some(item) = self.large.pop_front()
@@ -604,8 +621,11 @@ impl Snapshots {
 
     /// Returns the number of flushed keys that have not been freed yet.
     pub fn flushed_keys(&self) -> usize {
-        let tables = self.flushed.iter().flat_map(|f| &f.tables);
-        tables.map(|(_, table)| table.len()).sum()
+        self.flushed_tables().map(Table::len).sum()
+    }
+
+    pub fn flushed_tables(&self) -> impl Iterator<Item = &Table> {
+        self.flushed.iter().flat_map(|f| &f.tables).map(|it| &it.1)
     }
 
     /// Estimates the memory of the keys that were flushed during a snapshot, and are not freed yet.
@@ -657,6 +677,21 @@ impl Snapshots {
 }
 
 impl Running {
+    /// Passes a reference in place of the value, if the value is cold or the sink prefers that.
+    #[inline]
+    fn give_location(&mut self, db: u16, slot: u16, entry: &Entry, segments: &Segments) -> bool {
+        let Some(location) = entry.location() else {
+            return false;
+        };
+        let is_durable = || segments.handle(location).state() == SegmentState::Durable;
+        let is_given = entry.is_cold() || self.sink.takes_locations() && is_durable();
+        if is_given {
+            let (db, cold) = (self.name(db), segments.reference(location));
+            self.sink.cold(db, slot, entry.key(), entry.expiry(), cold);
+        }
+        is_given
+    }
+
     fn lacks(&self, epoch: u32, slot: u16, entry: &Entry) -> bool {
         self.number > entry.version(epoch) && self.includes(slot, entry.key())
     }
@@ -675,7 +710,7 @@ impl Running {
 /// Returns the additional budget cost, in keys, of copying the entry's string.
 fn string_cost(entry: &Entry) -> isize {
     match entry.value() {
-        ValueRef::Str(StrRef::Bytes(text)) => (text.len() / BYTES_PER_KEY) as isize,
+        Ok(ValueRef::Str(StrRef::Bytes(text))) => (text.len() / BYTES_PER_KEY) as isize,
         _ => 0,
     }
 }
@@ -688,7 +723,7 @@ fn defer(
     (place, db, slot): (Place, u16, u16),
     entry: &Entry,
 ) -> bool {
-    let Some(hasher) = hasher.filter(|_| large::is_large(entry.value())) else {
+    let Some(hasher) = hasher.filter(|_| entry.value().is_ok_and(large::is_large)) else {
         return false;
     };
     let hash = hasher.hash(entry.key());
@@ -699,17 +734,29 @@ fn defer(
 /// Passes an entry to every running snapshot that still needs it, up to number `latest`. The limit
 /// keeps flushed entries out of snapshots that started after the flush.
 #[inline(never)]
-fn give(running: &mut [Running], epoch: u32, latest: u32, db: u16, slot: u16, entry: &mut Entry) {
+fn give(
+    running: &mut [Running],
+    epoch: u32,
+    latest: u32,
+    db: u16,
+    slot: u16,
+    entry: &mut Entry,
+    segments: &Segments,
+) {
     let version = entry.version(epoch);
     for snapshot in running
         .iter_mut()
         .filter(|s| s.number > version && s.number <= latest && s.includes(slot, entry.key()))
     {
-        let db = snapshot.name(db);
         snapshot.sink.accessed(entry.access());
-        snapshot
-            .sink
-            .key(db, slot, entry.key(), entry.expiry(), entry.value());
+        if !snapshot.give_location(db, slot, entry, segments)
+            && let Ok(value) = entry.value()
+        {
+            let db = snapshot.name(db);
+            snapshot
+                .sink
+                .key(db, slot, entry.key(), entry.expiry(), value);
+        }
     }
     entry.set_version(epoch);
 }

@@ -6,8 +6,8 @@ use crate::call::{Call, CmdError};
 use crate::engine::{Engine, is_live};
 use crate::keyspace::Place;
 use crate::keyspace::entry::{Entry, EntryMut};
-use crate::keyspace::terms::{KeyFilter, terms_of};
-use crate::value::{DataType, ValueRef};
+use crate::keyspace::terms::{KeyFilter, terms_in};
+use crate::value::ValueRef;
 
 impl Engine {
     /// Restricts the keys that the next command may find by content. `None` allows all keys. Keys
@@ -42,8 +42,9 @@ impl Engine {
             if !self.is_hidden(place.slot)
                 && is_live(entry, call)
                 && self.shown.as_ref().is_none_or(may_see)
+                && let Ok(value) = entry.value()
             {
-                each(entry.key(), entry.value());
+                each(entry.key(), value);
             }
         }
     }
@@ -71,9 +72,9 @@ impl Engine {
         let Some(EntryMut { entry, .. }) = self.live_for_change(call, place, key) else {
             return Ok(false);
         };
-        let old = terms_of(hasher, entry.value());
-        change(T::from_mut(entry.value_mut()).ok_or(CmdError::WRONG_TYPE)?);
-        let new = terms_of(hasher, entry.value());
+        let old = terms_in(hasher, entry);
+        change(entry.typed_mut()?);
+        let new = terms_in(hasher, entry);
         if let Some(db) = self.dbs.get_mut(usize::from(call.db)) {
             db.terms_mut().remove(&old, place);
             db.terms_mut().insert(&new, place);

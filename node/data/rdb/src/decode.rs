@@ -443,7 +443,7 @@ pub(crate) fn broken(container: &'static str) -> impl Fn(&'static str) -> Stop {
 }
 
 /// Reads a quicklist node's header. Returns whether the node is a single, unpacked element.
-fn is_plain_node(version: u8, input: &mut Input<'_>) -> Result<bool, Stop> {
+pub(crate) fn is_plain_node(version: u8, input: &mut Input<'_>) -> Result<bool, Stop> {
     if version != kind::LIST_QUICKLIST_2 {
         return Ok(false);
     }
@@ -455,7 +455,7 @@ fn is_plain_node(version: u8, input: &mut Input<'_>) -> Result<bool, Stop> {
 }
 
 /// Decodes the content of a quicklist node.
-fn quick_node(version: u8, is_plain: bool, bytes: Vec<u8>) -> Result<Node, Stop> {
+pub(crate) fn quick_node(version: u8, is_plain: bool, bytes: Vec<u8>) -> Result<Node, Stop> {
     if bytes.is_empty() {
         return Err("Quicklist integrity check failed. (empty node)".into());
     }

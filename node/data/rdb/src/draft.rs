@@ -6,6 +6,7 @@
 
 use crate::encode::push_length;
 use crate::format::Checksum;
+use crate::gap::{Gap, Mark};
 use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::lzf::Compressor;
 
@@ -24,6 +25,7 @@ pub struct Draft {
     bytes: Vec<u8>,
     /// The offset and length in `bytes` of each compressible string.
     strings: Vec<(usize, usize)>,
+    gap: Option<Box<Mark>>,
     pub(crate) compress: bool,
     pub(crate) memory: MemoryGauge,
     pub(crate) reserve: Option<MemoryGauge>,
@@ -43,13 +45,58 @@ impl Draft {
     }
 
     /// Returns the current size in bytes. The packed size is usually smaller and at most slightly
-    /// larger.
+    /// larger. A cold value counts with the size of its reference.
     pub fn len(&self) -> usize {
-        self.bytes.len()
+        self.bytes.len() + self.gap.as_ref().map_or(0, |it| size_of_val(&it.cold[..]))
     }
 
     pub fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
+        self.bytes.is_empty() && self.gap.is_none()
+    }
+
+    /// Lets `write` append to `bytes`, without compression.
+    pub(crate) fn append_to(bytes: &mut Vec<u8>, write: impl FnOnce(&mut Draft)) {
+        let mut draft = Draft {
+            bytes: std::mem::take(bytes),
+            ..Draft::default()
+        };
+        write(&mut draft);
+        *bytes = draft.bytes;
+    }
+
+    /// Moves the gap to the end, which must be between two keys, with `db` selected.
+    pub(crate) fn mark_gap(&mut self, db: Option<u32>) -> &mut Mark {
+        let mark = self.gap.get_or_insert_default();
+        (mark.at, mark.db) = (self.bytes.len(), db);
+        mark
+    }
+
+    /// Removes the gap, if there is one, and everything before it.
+    pub fn take_gap(&mut self) -> Option<Gap> {
+        let Mark {
+            at,
+            cold,
+            db,
+            is_last,
+        } = *self.gap.take()?;
+        let later = self.strings.partition_point(|it| it.0 < at);
+        let rest = Draft {
+            bytes: self.bytes.split_off(at),
+            strings: self
+                .strings
+                .drain(later..)
+                .map(|(start, len)| (start - at, len))
+                .collect(),
+            gap: None,
+            ..*self
+        };
+        let before = std::mem::replace(self, rest);
+        Some(Gap {
+            before,
+            cold,
+            db,
+            is_last,
+        })
     }
 
     pub(crate) fn push(&mut self, byte: u8) {
@@ -134,6 +181,11 @@ impl Draft {
             .drain(..)
             .map(|(start, len)| (at + start, len));
         self.strings.extend(strings);
+        if let Some(mut later) = other.gap {
+            let mark = self.mark_gap(later.db);
+            mark.at = at + later.at;
+            mark.cold.append(&mut later.cold);
+        }
     }
 
     /// Takes the contents, leaving an empty draft preallocated to a similar size to avoid
@@ -142,6 +194,7 @@ impl Draft {
         let next = Draft {
             bytes: Vec::with_capacity(self.bytes.len().min(RETAINED_CAPACITY_MAX) * 9 / 8),
             strings: Vec::with_capacity(self.strings.len().min(RETAINED_CAPACITY_MAX) * 9 / 8),
+            gap: None,
             ..*self
         };
         std::mem::replace(self, next)
@@ -165,8 +218,12 @@ impl Packer {
         }
     }
 
-    /// Packs the next draft and returns its file bytes.
+    /// Packs the next draft and returns its file bytes. Its [gap](Draft::take_gap) must have been taken.
     pub fn pack(&mut self, draft: Draft) -> Vec<u8> {
+        assert!(
+            draft.gap.is_none(),
+            "an export must not omit its cold values"
+        );
         let bytes = self.bytes_of(draft);
         if let Some(sum) = &mut self.sum {
             sum.update(&bytes);

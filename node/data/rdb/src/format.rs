@@ -9,6 +9,9 @@ pub(crate) const AUX_SEARCH: &str = "holdfast-search";
 
 /// Opcodes, which can appear in place of a value's type byte.
 pub(crate) mod op {
+    /// The records of key files. They are far from the numbers that other servers assign next.
+    pub const SEGMENT: u8 = 160;
+    pub const LOCATION: u8 = 161;
     pub const SLOT_IMPORT: u8 = 243;
     /// The meaning of 243 in Redis's versions: module metadata of the next key.
     pub const KEY_METADATA: u8 = 243;

@@ -9,6 +9,7 @@
 //! - [`AuxReader`] translates the search definitions of other servers' modules.
 //! - [`RdbSink`] writes an engine snapshot as RDB.
 //! - [`KeyChunk`] encodes keys without file framing, for transfer to another node.
+//! - [`record`] encodes the values in tiering segments.
 //!
 //! This crate performs no file I/O.
 
@@ -20,12 +21,15 @@ mod dump;
 mod encode;
 mod field_expiry;
 mod format;
+mod gap;
+mod key_file;
 mod keys;
 mod long;
 mod module;
 mod module_aux;
 mod preamble;
 mod reader;
+pub mod record;
 mod sink;
 mod skip;
 mod spool;
@@ -36,10 +40,12 @@ mod ziplist;
 pub use draft::{Draft, Packer};
 pub use dump::DumpCodec;
 pub use format::{Checksum, RdbVersion, crc64, is_known_version};
+pub use gap::{ColdExport, Gap};
+pub use key_file::OpenSegment;
 pub use keys::KeyChunk;
 pub use module_aux::{AUX_FORMATS, AuxFormat, AuxReader, Translated};
 pub use reader::{
     BatchSize, Event, Fault, RdbError, RdbReader, ReadOptions, STRING_BYTES_MAX, Unsupported,
 };
-pub use sink::RdbSink;
+pub use sink::{ColdMode, RdbSink};
 pub use writer::RdbWriter;

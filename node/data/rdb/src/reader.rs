@@ -7,11 +7,13 @@ use crate::format::{
     Checksum, DIVERGED_TYPES, NEWEST_VERSION, REDIS_VERSIONS, is_decodable, kind, op, readable,
     unsupported_type,
 };
+use crate::key_file::{OpenSegment, Opened};
 use crate::module::{self, ModuleDecoder};
 use crate::module_aux::AuxDecoder;
 use crate::skip::Skipper;
 use holdfast_engine::Value;
 use holdfast_engine::catalog::Kind;
+use holdfast_engine::tier::{ColdRef, Handle};
 use holdfast_engine::types::TypeLimits;
 
 /// The default maximum string length, which [`RdbReader::with_limits`] can override. It equals the
@@ -189,6 +191,15 @@ pub enum Event {
         frequency: Option<u8>,
         value: Value,
     },
+    /// Like [`Event::Key`], for a value in a segment. See [`RdbReader::accept_locations`].
+    ColdKey {
+        db: u32,
+        key: Vec<u8>,
+        expire_at_ms: Option<u64>,
+        idle_s: Option<u64>,
+        frequency: Option<u8>,
+        cold: ColdRef,
+    },
     /// A key that holds an empty collection and should be skipped.
     EmptyKey(Vec<u8>),
     /// The batch is full. Produced only by [`RdbReader::poll_batch`].
@@ -236,6 +247,7 @@ pub struct RdbReader {
     db: u32,
     attributes: Attributes,
     options: ReadOptions,
+    segments: Opened,
     failed: bool,
     stored_sum: Option<u64>,
     /// The current parsing stage, for error reports.
@@ -294,11 +306,22 @@ impl RdbReader {
             db: 0,
             attributes: Attributes::default(),
             options,
+            segments: Opened::default(),
             failed: false,
             stored_sum: None,
             doing: "start",
             scratch: Default::default(),
         }
+    }
+
+    /// Accepts a key file. `open` is called once for each segment, before its first use.
+    pub fn accept_locations(&mut self, open: OpenSegment) {
+        self.segments.open = Some(open);
+    }
+
+    /// Returns the segments that the file has declared so far.
+    pub fn segments(&self) -> &[Handle] {
+        &self.segments.all
     }
 
     /// Changes the maximum accepted length of the strings that start from now on.
@@ -419,6 +442,7 @@ impl RdbReader {
                 db: &mut self.db,
                 attributes: &mut self.attributes,
                 options: &self.options,
+                segments: &mut self.segments,
                 sum: &self.sum,
                 doing: &mut self.doing,
                 fault: &mut fault,
@@ -457,6 +481,7 @@ struct Draft<'a> {
     db: &'a mut u32,
     attributes: &'a mut Attributes,
     options: &'a ReadOptions,
+    segments: &'a mut Opened,
     sum: &'a Checksum,
     doing: &'a mut &'static str,
     fault: &'a mut Fault,
@@ -596,6 +621,13 @@ impl Draft<'_> {
                 expires: input.length()?,
             },
             op::SLOT_IMPORT if *self.version >= NEWEST_VERSION => slot_import(input)?,
+            op::SEGMENT if *self.version == NEWEST_VERSION => {
+                if self.segments.open.is_none() {
+                    *self.fault = Fault::Unsupported;
+                }
+                return self.segments.read_segment(input).map(|()| None);
+            }
+            op::LOCATION if !self.segments.all.is_empty() => self.cold_key(input)?,
             op::KEY_METADATA if REDIS_VERSIONS.contains(self.version) => {
                 *state = State::Skip(Skipper::key_metadata(input)?);
                 return Ok(None);
@@ -641,6 +673,20 @@ impl Draft<'_> {
             kind => return self.begin_key(kind, state, input),
         };
         Ok(Some(event))
+    }
+
+    fn cold_key(&mut self, input: &mut Input<'_>) -> Result<Event, Stop> {
+        let (key, location) = (input.string()?, self.segments.read_location(input)?);
+        self.segments.latest = location.segment;
+        let attributes = std::mem::take(self.attributes);
+        Ok(Event::ColdKey {
+            db: *self.db,
+            key,
+            expire_at_ms: attributes.expire_at_ms,
+            idle_s: attributes.idle_s,
+            frequency: attributes.frequency,
+            cold: ColdRef::new(&self.segments.all[location.segment as usize], location),
+        })
     }
 
     /// Reads a key's name, and prepares to decode or skip its value.

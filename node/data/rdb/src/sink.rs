@@ -3,8 +3,21 @@
 use crate::format::RdbVersion;
 use crate::writer::RdbWriter;
 use holdfast_engine::derived::MemoryGauge;
-use holdfast_engine::{Eviction, SnapshotSink, ValueRef};
+use holdfast_engine::tier::ColdRef;
+use holdfast_engine::{Eviction, SnapshotSink, TypeLimits, ValueRef};
 use std::any::Any;
+
+/// What a sink does with a cold value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ColdMode {
+    /// Blocks to read it. A failure ends the snapshot.
+    #[default]
+    Read,
+    /// Calls [`RdbWriter::location`], also for cached values.
+    Locations,
+    /// Calls [`RdbWriter::export`].
+    Export,
+}
 
 /// Encodes the keys of a snapshot as RDB. The server drains it between snapshot steps.
 pub struct RdbSink {
@@ -18,6 +31,7 @@ pub struct RdbSink {
     pub waiting_bytes: usize,
     /// See [`SnapshotSink::is_for_disk`].
     pub is_for_disk: bool,
+    pub cold: ColdMode,
     keys: u64,
 }
 
@@ -34,6 +48,7 @@ impl RdbSink {
             access: None,
             waiting_bytes: 0,
             is_for_disk: false,
+            cold: ColdMode::default(),
             keys: 0,
         }
     }
@@ -61,6 +76,26 @@ impl SnapshotSink for RdbSink {
         if self.writer.check_memory(self.waiting_bytes) {
             self.writer.key(u32::from(db), key, expire_at_ms, value);
         }
+    }
+
+    fn cold(&mut self, db: u16, _slot: u16, key: &[u8], expire_at_ms: Option<u64>, cold: ColdRef) {
+        self.keys += 1;
+        let (db, writer) = (u32::from(db), &mut self.writer);
+        if !writer.check_memory(self.waiting_bytes) {
+            return;
+        }
+        match self.cold {
+            ColdMode::Read => match cold.read(key, &TypeLimits::default()) {
+                Ok(value) => writer.key(db, key, expire_at_ms, value.as_ref()),
+                Err(_) => writer.abandon(),
+            },
+            ColdMode::Locations => writer.location(db, key, expire_at_ms, &cold),
+            ColdMode::Export => writer.export(db, expire_at_ms, cold),
+        }
+    }
+
+    fn takes_locations(&self) -> bool {
+        self.cold == ColdMode::Locations
     }
 
     fn piece(

@@ -7,9 +7,13 @@
 use crate::draft::{Draft, Packer};
 use crate::encode::{self, Dialect};
 use crate::format::{RdbVersion, kind, op};
+use crate::gap::ColdExport;
+use crate::key_file::{self, Declared};
 use crate::preamble::{Preamble, Record};
+use crate::record;
 use holdfast_engine::catalog::{Catalog, Kind};
 use holdfast_engine::derived::MemoryGauge;
+use holdfast_engine::tier::{ColdRef, Handle};
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::types::stream_idempotency::Retention;
 use holdfast_engine::{AccessNote, ValueRef};
@@ -48,6 +52,9 @@ pub struct RdbWriter {
     db: Option<u32>,
     /// The LRU or LFU data for the next key.
     access: Option<AccessNote>,
+    segments: Declared,
+    /// Whether any draft has had a gap.
+    has_gaps: bool,
     taken: u64,
     finished: bool,
     sealed: bool,
@@ -61,12 +68,17 @@ impl RdbWriter {
 
     /// Starts a file of the given version, optionally compressing long strings.
     pub fn with_compression(version: RdbVersion, compress: bool) -> Self {
-        let mut out = Draft::new(compress);
-        out.extend_from_slice(version.magic());
+        let mut writer = Self::fragment(version, compress);
+        writer.out.extend_from_slice(version.magic());
+        writer
+    }
+
+    /// Starts a sequence of keys without a file header, to fill a [`Gap`](crate::Gap).
+    pub fn fragment(version: RdbVersion, compress: bool) -> Self {
         RdbWriter {
             ahead: VecDeque::new(),
             preamble: None,
-            out,
+            out: Draft::new(compress),
             aside: Draft::new(compress),
             ahead_aside: VecDeque::new(),
             open: false,
@@ -75,6 +87,8 @@ impl RdbWriter {
             refused: None,
             db: None,
             access: None,
+            segments: Declared::default(),
+            has_gaps: false,
             taken: 0,
             finished: false,
             sealed: false,
@@ -161,6 +175,67 @@ impl RdbWriter {
         self.target();
     }
 
+    /// Writes a key with the location of its value, which makes the file a key file.
+    pub fn location(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, cold: &ColdRef) {
+        assert_eq!(self.version(), RdbVersion::V80, "the version of key files");
+        let (number, is_new) = self.segments.number(&cold.segment);
+        if is_new {
+            key_file::declare(self.target(), cold.segment.info());
+        }
+        self.begin_record(db, key, expire_at_ms, op::LOCATION);
+        self.target()
+            .extend_from_slice(&cold.location(number).to_bytes());
+    }
+
+    /// Returns the segments of the locations that have been written.
+    pub fn segments(&self) -> &[Handle] {
+        &self.segments.all
+    }
+
+    /// Leaves a cold key to the consumer of the drafts; see [`Draft::take_gap`].
+    pub fn export(&mut self, db: u32, expire_at_ms: Option<u64>, cold: ColdRef) {
+        let (selected, access) = (self.db, self.access.take());
+        self.has_gaps = true;
+        self.target().mark_gap(selected).cold.push(ColdExport {
+            db,
+            expire_at_ms,
+            access,
+            cold,
+        });
+    }
+
+    /// Like [`RdbWriter::key`], for the payload of a [record] whose checksum has been verified.
+    ///
+    /// # Errors
+    /// Fails without writing anything if it finds the payload to be malformed.
+    pub fn record(
+        &mut self,
+        db: u32,
+        key: &[u8],
+        expire_at_ms: Option<u64>,
+        payload: &[u8],
+    ) -> Result<(), String> {
+        let (kind, bytes) = record::standard(payload).ok_or(record::NO_HEADER)?;
+        let is_versioned = matches!(kind, kind::SET_LISTPACK | kind::STREAM_LISTPACKS_3);
+        if self.out.compress && bytes.len() <= DRAFT_BYTES
+            || is_versioned && self.version() != RdbVersion::V80
+        {
+            let value = record::decode(payload, &TypeLimits::default())?;
+            self.key(db, key, expire_at_ms, value.as_ref());
+        } else {
+            self.begin_record(db, key, expire_at_ms, kind);
+            for piece in bytes.chunks(encode::PIECE_BYTES) {
+                self.target().extend_from_slice(piece);
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the file as incomplete, as an overflow does.
+    pub(crate) fn abandon(&mut self) {
+        self.out.is_cut = true;
+    }
+
     /// Limits the buffered output. The caller must then check [`RdbWriter::has_overflowed`].
     pub(crate) fn limit_memory(&mut self, memory: MemoryGauge) {
         (self.out.memory, self.aside.memory) = (memory, memory);
@@ -241,6 +316,14 @@ impl RdbWriter {
     }
 
     fn begin_key(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
+        let kind = encode::kind_of(value, self.dialect.version);
+        if kind == kind::HASH_2 && self.dialect.version != RdbVersion::V80 {
+            self.refused.get_or_insert_with(|| (db, key.to_vec()));
+        }
+        self.begin_record(db, key, expire_at_ms, kind);
+    }
+
+    fn begin_record(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, kind: u8) {
         if self.db != Some(db) {
             self.select_db(db);
         }
@@ -262,10 +345,7 @@ impl RdbWriter {
             }
             None => {}
         }
-        let kind = encode::kind_of(value, self.dialect.version);
-        if kind == kind::HASH_2 && self.dialect.version != RdbVersion::V80 {
-            self.refused.get_or_insert_with(|| (db, key.to_vec()));
-        }
+
         let out = self.target();
         out.push(kind);
         encode::string(out, key);
@@ -289,6 +369,9 @@ impl RdbWriter {
         );
         if !self.finished {
             self.finished = true;
+            if self.has_gaps {
+                self.out.mark_gap(self.db).is_last = true;
+            }
             self.out.push(op::EOF);
         }
     }

@@ -44,7 +44,7 @@ fn a_follower_returns_the_entries_that_exceed_its_slice() {
         assert!(done.fault.is_none() && !done.has_diverged);
         done = apply_committed(&mut t.ex, done.rest);
     }
-    let (list, _) = t.ex.core.engine.stored(0, b"l").unwrap();
+    let (list, _) = t.ex.core.engine.resident(0, b"l").unwrap();
     assert_eq!(list.elements() as u64, ENTRIES);
 }
 

@@ -31,7 +31,7 @@ fn reloaded(engine: &Engine) -> Engine {
         let mut cursor = Some(Default::default());
         while let Some(from) = cursor {
             cursor = engine.walk_stored(db, from, &mut |key| {
-                let (value, expiry) = engine.stored(db, key).expect("a key");
+                let (value, expiry) = engine.resident(db, key).expect("a key");
                 let value = codec.load(&codec.dump(value)).expect("a payload");
                 copy.load_key(db, key, expiry, value);
             });

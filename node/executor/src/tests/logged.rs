@@ -195,7 +195,7 @@ fn a_large_collection_of_a_file_is_logged_in_steps() {
         let (core, last) = (&mut source.ex.core, vec![b'e'; last_bytes]);
         core.execute_quietly(0, &[b"RPUSH", b"l", &last]);
         core.execute_quietly(0, &[b"EXPIRE", b"l", b"99"]);
-        let (value, expire_at_ms) = core.engine.stored(0, b"l").expect("a list");
+        let (value, expire_at_ms) = core.engine.resident(0, b"l").expect("a list");
 
         let mut t = leader(Level::NEWEST);
         ask(&mut t, "REPLICAOF primary 6379\n");

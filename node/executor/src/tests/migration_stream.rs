@@ -79,7 +79,7 @@ fn a_large_collection_is_imported_and_logged_in_slices() {
     let stream = export(&push.repeat(5)).concat();
     let (mut t, _) = leader(true);
     t.journal().in_flight = 1;
-    let len = |t: &Test| t.ex.core.engine.stored(0, b"l").unwrap().0.elements();
+    let len = |t: &Test| t.ex.core.engine.resident(0, b"l").unwrap().0.elements();
     import(&mut t, &[stream]);
     assert!(len(&t) < 25_000);
     (0..10).for_each(|_| t.pass(0));

@@ -95,7 +95,7 @@ impl SetSearch {
 
     /// Returns the set, unless it was deleted or replaced.
     fn set<'a>(&self, engine: &'a Engine) -> Option<&'a VectorSet> {
-        let set = VectorSet::from_ref(engine.stored(self.db, &self.key)?.0)?;
+        let set = VectorSet::from_ref(engine.resident(self.db, &self.key)?.0)?;
         let watch = self.progress.as_ref().and_then(|it| it.watch.as_ref());
         (set.coding == self.coding && watch.is_none_or(|it| set.watches.contains(it)))
             .then_some(set)

@@ -105,7 +105,7 @@ fn search_bytes(options: &Options, set: &VectorSet) -> usize {
 pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let earlier = engine.take_resumed::<SetSearch>();
     // A command that pauses counts as one access.
-    let set = match earlier.is_some() && engine.peek_value(call, call.arg(1)).is_some() {
+    let set = match earlier.is_some() && engine.peek_value(call, call.arg(1))?.is_some() {
         true => engine.peek::<VectorSet>(call, call.arg(1))?,
         false => engine.read::<VectorSet>(call, call.arg(1))?,
     };

@@ -2,6 +2,7 @@
 
 use crate::call::{Call, CmdError, CmdResult, DONE};
 use crate::engine::Engine;
+use crate::keyspace::entry::Entry;
 use crate::policy::{AtProxy, Repeat, Runs};
 use crate::rows::{Row, key_after, key_at};
 use crate::spec::{Command, Group, Key, KeySpec};
@@ -61,14 +62,16 @@ pub(super) enum Condition<'a> {
 }
 
 impl Condition<'_> {
-    /// Evaluates the condition for a key's value, which is `None` if the key is missing.
+    /// Evaluates the condition for a key's entry, which is `None` if the key is missing.
     #[inline]
-    pub fn holds(self, value: Option<ValueRef<'_>>) -> Result<bool, CmdError> {
+    pub fn holds(self, entry: Option<&Entry>) -> Result<bool, CmdError> {
         match self {
             Condition::Always => Ok(true),
-            Condition::Absent => Ok(value.is_none()),
-            Condition::Present => Ok(value.is_some()),
-            Condition::Compare(comparison, operand) => comparison.holds(value, operand),
+            Condition::Absent => Ok(entry.is_none()),
+            Condition::Present => Ok(entry.is_some()),
+            Condition::Compare(comparison, operand) => {
+                comparison.holds(entry.map(Entry::value).transpose()?, operand)
+            }
         }
     }
 }
@@ -95,7 +98,7 @@ fn delex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (key, is_redis) = (call.arg(1), engine.config().names_redis);
     let holds = match call.argv.len() {
         2 => true,
-        4 => match engine.look_any(call, key) {
+        4 => match engine.look_any(call, key)? {
             None => false,
             value @ Some(ValueRef::Str(_)) => {
                 let comparison = Comparison::named(call.arg(2)).ok_or(UNKNOWN)?;
@@ -150,7 +153,7 @@ fn exec_may_run(engine: &mut Engine, call: &mut Call<'_>) -> Result<bool, CmdErr
         return Err(CmdError::Static("invalid check condition syntax"));
     }
     for (at, condition) in exec_conditions(call.argv).flatten() {
-        if !condition.holds(engine.look_any(call, call.arg(at)))? {
+        if !condition.holds(engine.look_entry(call, call.arg(at)))? {
             return Ok(false);
         }
     }

@@ -15,7 +15,7 @@ fn add_int(engine: &mut Engine, call: &mut Call<'_>, increment: i64) -> CmdResul
     let overflow = CmdError::Static("ERR increment or decrement would overflow");
     let sum = match engine.live_for_change(call, place, key) {
         Some(mut entry) => {
-            let old = match entry.value() {
+            let old = match entry.value()? {
                 ValueRef::Str(StrRef::Int(value)) => value,
                 ValueRef::Str(StrRef::Bytes(bytes)) => {
                     parse_i64(bytes).ok_or(CmdError::NOT_INTEGER)?
@@ -64,7 +64,7 @@ fn incrbyfloat(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let place = engine.place(call, key);
     let old = match engine.live(call, place, key) {
         None => None,
-        Some(entry) => Some(entry.as_str().ok_or(CmdError::WRONG_TYPE)?.text()),
+        Some(entry) => Some(entry.as_str()?.ok_or(CmdError::WRONG_TYPE)?.text()),
     };
     let sum =
         decimal::add(old.as_deref().unwrap_or(b"0"), call.arg(2)).map_err(|error| match error {

@@ -106,7 +106,7 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
     };
     let refused = wanted.refuses(current, at);
     if refused {
-        engine.look_any(call, key);
+        engine.look_entry(call, key);
         call.reply_int(0);
         return DONE;
     }
@@ -114,7 +114,7 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
         delete_as_expired(engine, call, place, key);
     } else {
         // The expiry is part of the entry, so preserve the old entry for running snapshots first.
-        if engine.live_for_change(call, place, key).is_some() {
+        if engine.live_for_expiry(call, place, key).is_some() {
             engine.set_ttl(call, place, key, Ttl::At(at));
         }
         call.modified(key, 1);
@@ -187,7 +187,7 @@ fn persist(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
     let place = engine.place(call, key);
     let expires = engine
-        .live_for_change(call, place, key)
+        .live_for_expiry(call, place, key)
         .is_some_and(|e| e.expiry().is_some());
     if expires {
         engine.set_ttl(call, place, key, Ttl::Clear);
@@ -200,57 +200,57 @@ fn persist(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 pub const COMMANDS: &[Command] = &Group::Generic.commands([
     Row::write("expire", -3, expire)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RW update")])
         .args("key:key seconds:int [(NX | XX | GT | LT)<condition>@7.0.0]")
         .docs("1.0.0", "O(1)")
         .summary("Sets a key's time to live in seconds."),
     Row::write("pexpire", -3, pexpire)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RW update")])
         .args("key:key milliseconds:int [(NX | XX | GT | LT)<condition>@7.0.0]")
         .docs("2.6.0", "O(1)")
         .summary("Sets a key's time to live in milliseconds."),
     Row::write("expireat", -3, expireat)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RW update")])
         .args("key:key unix-time-seconds:time [(NX | XX | GT | LT)<condition>@7.0.0]")
         .docs("1.2.0", "O(1)")
         .summary("Sets a key to expire at a Unix time in seconds."),
     Row::write("pexpireat", -3, pexpireat)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RW update")])
         .args("key:key unix-time-milliseconds:time [(NX | XX | GT | LT)<condition>@7.0.0]")
         .docs("2.6.0", "O(1)")
         .summary("Sets a key to expire at a Unix time in milliseconds."),
     Row::read("ttl", 2, ttl)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RO access")])
         .args("key:key")
         .tips("nondeterministic_output")
         .docs("1.0.0", "O(1)")
         .summary("Returns a key's remaining time to live in seconds."),
     Row::read("pttl", 2, pttl)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RO access")])
         .args("key:key")
         .tips("nondeterministic_output")
         .docs("2.6.0", "O(1)")
         .summary("Returns a key's remaining time to live in milliseconds."),
     Row::read("expiretime", 2, expiretime)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RO access")])
         .args("key:key")
         .docs("7.0.0", "O(1)")
         .summary("Returns a key's expiration as a Unix time in seconds."),
     Row::read("pexpiretime", 2, pexpiretime)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RO access")])
         .args("key:key")
         .docs("7.0.0", "O(1)")
         .summary("Returns a key's expiration as a Unix time in milliseconds."),
     Row::write("persist", 2, persist)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RW update")])
         .args("key:key")
         .docs("2.2.0", "O(1)")

@@ -200,14 +200,14 @@ fn increment<N: Number>(
     let (stored, expires) = match engine.live(call, place, key) {
         None => (None, false),
         Some(entry) => {
-            let text = entry.as_str().map(StrRef::text);
+            let text = entry.as_str()?.map(StrRef::text);
             let value = N::named("value", &text.ok_or(CmdError::WRONG_TYPE)?)?
                 .finite_or("ERR value cannot be Infinity")?;
             (Some(value), entry.expiry().is_some())
         }
     };
     if options.must_exist == Some(stored.is_none()) {
-        engine.look_any(call, key);
+        engine.look_entry(call, key);
         return reply(call, stored, N::ZERO);
     }
     let old = stored.unwrap_or(N::ZERO);
@@ -215,7 +215,7 @@ fn increment<N: Number>(
         Some(sum) if lower <= sum && sum <= upper => sum,
         _ if !options.saturates => {
             // Count the access, so that an exhausted rate limit is not evicted as idle.
-            engine.look_any(call, key);
+            engine.look_entry(call, key);
             return reply(call, Some(old), N::ZERO);
         }
         Some(sum) if sum < lower => lower,

@@ -52,7 +52,7 @@ fn touch(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn type_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let ty = engine.asked(call, call.arg(1)).map(|e| e.value().ty());
+    let ty = engine.asked(call, call.arg(1)).map(Entry::ty);
     call.reply_simple(ty.map_or("none", |ty| ty.name()));
     DONE
 }
@@ -61,7 +61,7 @@ fn rename_key(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
     let (from, to) = (call.arg(1), call.arg(2));
     let place = engine.place(call, from);
     let entry = engine.live(call, place, from);
-    if let ValueRef::Boxed(value) = entry.ok_or(CmdError::NO_SUCH_KEY)?.value() {
+    if let ValueRef::Boxed(value) = entry.ok_or(CmdError::NO_SUCH_KEY)?.value()? {
         call.check_room(2 * value.copies_of_name() * to.len())?;
     }
     let free = from != to && !(engine.exists(call, to) && absent_only);
@@ -77,8 +77,8 @@ fn rename_key(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
             call.notify_overwritten(to, old, new);
         }
     } else {
-        engine.look_any(call, from);
-        engine.look_any(call, to);
+        engine.look_entry(call, from);
+        engine.look_entry(call, to);
     }
     if absent_only {
         call.reply_int(i64::from(free));
@@ -149,7 +149,7 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return DONE;
     }
     let ttl = engine.expiry(call, from).map_or(Ttl::Clear, Ttl::At);
-    let source = engine.peek_value(call, from);
+    let source = engine.peek_value(call, from)?;
     call.check_room(source.map_or(0, |it| match it {
         // A copy stays compressed.
         ValueRef::List(_) => it.memory(),
@@ -349,7 +349,7 @@ fn dump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         },
         value => engine.codec.dump(value),
     };
-    let value = engine.peek_value(call, key);
+    let value = engine.peek_value(call, key)?;
     // The payload is drafted in a buffer that doubles, and then packed.
     call.check_room(3 * value.map_or(0, ValueRef::full_bytes))?;
     match value.map(payload) {
@@ -475,7 +475,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 pub const COMMANDS: &[Command] = &Group::Generic.commands([
     Row::write("del", -2, del)
         .at_proxy(AtProxy::Split(Combine::Sum))
-        .flags("blind_write independent_keys")
+        .flags("blind_write independent_keys no_value")
         .keys(&[keys_from(1, "RM delete")])
         .args("key:key...")
         .tips("request_policy:multi_shard response_policy:agg_sum")
@@ -483,7 +483,7 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .summary("Deletes keys."),
     Row::write("unlink", -2, del)
         .at_proxy(AtProxy::Split(Combine::Sum))
-        .flags("fast blind_write independent_keys")
+        .flags("fast blind_write independent_keys no_value")
         .keys(&[keys_from(1, "RM delete")])
         .args("key:key...")
         .tips("request_policy:multi_shard response_policy:agg_sum")
@@ -491,7 +491,7 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .summary("Deletes keys and frees their memory in the background."),
     Row::read("exists", -2, exists)
         .at_proxy(AtProxy::Split(Combine::Sum))
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[keys_from(1, "RO")])
         .args("key:key...")
         .tips("request_policy:multi_shard response_policy:agg_sum")
@@ -499,14 +499,14 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .summary("Counts how many of the given keys exist."),
     Row::read("touch", -2, touch)
         .at_proxy(AtProxy::Split(Combine::Sum))
-        .flags("fast node_specific")
+        .flags("fast node_specific no_value")
         .keys(&[keys_from(1, "RO")])
         .args("key:key...")
         .tips("request_policy:multi_shard response_policy:agg_sum")
         .docs("3.2.1", "O(N)")
         .summary("Updates the last access time of keys and counts those that exist."),
     Row::read("type", 2, type_)
-        .flags("fast")
+        .flags("fast no_value")
         .keys(&[key_at(1, "RO")])
         .args("key:key")
         .docs("1.0.0", "O(1)")
@@ -584,12 +584,14 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .subcommands(
             &Group::Generic.commands([
                 Row::read("encoding", 3, object_encoding)
+                    .flags("no_value")
                     .keys(&[key_at(2, "RO")])
                     .args("key:key")
                     .tips("nondeterministic_output")
                     .docs("2.2.3", "O(1)")
                     .summary("Returns the internal encoding of a value."),
                 Row::read("freq", 3, object_freq)
+                    .flags("no_value")
                     .keys(&[key_at(2, "RO")])
                     .args("key:key")
                     .tips("nondeterministic_output")
@@ -597,12 +599,14 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
                     .summary("Returns the LFU access frequency of a key."),
                 Row::help("6.2.0", help).policy(Runs::Primary, AtProxy::Forward, Repeat::Safe),
                 Row::read("idletime", 3, object_idletime)
+                    .flags("no_value")
                     .keys(&[key_at(2, "RO")])
                     .args("key:key")
                     .tips("nondeterministic_output")
                     .docs("2.2.3", "O(1)")
                     .summary("Returns the number of seconds since a key was last accessed."),
                 Row::read("refcount", 3, object_refcount)
+                    .flags("no_value")
                     .keys(&[key_at(2, "RO")])
                     .args("key:key")
                     .tips("nondeterministic_output")
@@ -617,7 +621,7 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .docs("2.6.0", "O(1)")
         .summary("Serializes a value for use with RESTORE."),
     Row::write("restore", -4, restore)
-        .flags("denyoom restores follows_links")
+        .flags("denyoom restores follows_links no_value")
         .acl("keyspace dangerous")
         .keys(&[key_at(1, "OW update")])
         .args(
@@ -628,7 +632,7 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .summary("Creates a key from a value serialized by DUMP."),
     Row::write("restore-asking", -4, restore)
         .at_proxy(AtProxy::Refused)
-        .flags("denyoom asking restores follows_links")
+        .flags("denyoom asking restores follows_links no_value")
         .group(Group::Server)
         .acl("keyspace dangerous")
         .keys(&[key_at(1, "OW update")])

@@ -100,7 +100,7 @@ pub(super) fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let resumed = engine.take_resumed::<Search>();
     let is_valid = |key: &[u8]| {
         let slot = engine.place(call, key).slot;
-        engine.peek_value(call, key).is_some()
+        engine.peek_entry(call, key).is_some()
             && (engine.hidden.as_ref()).is_none_or(|it| !it.contains(slot))
     };
     let mut search = resumed.filter(|it| it.found.as_deref().is_none_or(is_valid));

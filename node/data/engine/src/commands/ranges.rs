@@ -133,7 +133,7 @@ impl LcsTable {
 
 fn lcs(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let strings = CmdError::Static("ERR The specified keys must contain string values");
-    let mut text = |i: usize| match engine.lookup_read(call, call.arg(i)) {
+    let mut text = |i: usize| match engine.lookup_read(call, call.arg(i))? {
         None => Ok(Vec::new()),
         Some(ValueRef::Str(s)) => call.check_room(s.len()).map(|()| s.text().to_vec()),
         Some(_) => Err(strings.clone()),

@@ -170,7 +170,7 @@ pub(super) fn walk(
             next = table.scan(at, &mut |entry| {
                 looked_at += 1;
                 let key = entry.key();
-                if options.ty.is_some_and(|ty| Some(entry.value().ty()) != ty)
+                if options.ty.is_some_and(|ty| Some(entry.ty()) != ty)
                     || options.pattern.is_some_and(|p| !glob::matches(p, key))
                 {
                     return;

@@ -136,7 +136,8 @@ impl<'a> Pattern<'a> {
             key.extend_from_slice(part);
         }
         let now = crate::types::hash_commands::fields_now(call);
-        let value = engine.lookup_read(call, key);
+        engine.require_briefly(call, key)?;
+        let value = engine.lookup_read(call, key)?;
         Ok(value.and_then(|value| match (value, field) {
             (ValueRef::Str(StrRef::Int(v)), None) => Some(Elem::Int(v)),
             (ValueRef::Str(StrRef::Bytes(s)), None) => Some(Elem::Str(s)),
@@ -160,7 +161,7 @@ fn select(
     o: &mut Options<'_>,
 ) -> Result<(Texts, Vec<usize>), CmdError> {
     let in_script = engine.in_script;
-    let Some(value) = engine.lookup_read(call, call.arg(1)) else {
+    let Some(value) = engine.lookup_read(call, call.arg(1))? else {
         return Ok(Default::default());
     };
     let is_set = matches!(value, ValueRef::Set(_));

@@ -158,7 +158,7 @@ pub(crate) fn len_and_growth(
     let Some(entry) = entry else {
         return Ok((None, end(0)));
     };
-    let len = entry.as_str().ok_or(CmdError::WRONG_TYPE)?.len();
+    let len = entry.as_str()?.ok_or(CmdError::WRONG_TYPE)?.len();
     Ok((Some(len), entry.str_growth(end(len))))
 }
 
@@ -224,9 +224,9 @@ fn set_with(
     }
     let condition = options.condition;
     if condition != Condition::Always
-        && !condition.holds(engine.live(call, place, key).map(|e| e.value()))?
+        && !condition.holds(engine.live(call, place, key).as_deref())?
     {
-        engine.look_any(call, key);
+        engine.look_entry(call, key);
         if !options.get {
             match reply {
                 SetReply::Set => call.reply_null(),
@@ -357,7 +357,7 @@ fn getex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             delete_as_expired(engine, call, place, key);
         }
         Expiry::At { ms, .. } => {
-            if engine.live_for_change(call, place, key).is_some() {
+            if engine.live_for_expiry(call, place, key).is_some() {
                 engine.set_ttl(call, place, key, Ttl::At(ms));
             }
             call.modified(key, 1);
@@ -366,7 +366,7 @@ fn getex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         Expiry::Persist => {
             if engine
-                .live_for_change(call, place, key)
+                .live_for_expiry(call, place, key)
                 .is_some_and(|e| e.expiry().is_some())
             {
                 engine.set_ttl(call, place, key, Ttl::Clear);
@@ -382,7 +382,7 @@ fn getex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn delifeq(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
-    let equal = match engine.look_any(call, key) {
+    let equal = match engine.look_any(call, key)? {
         None => false,
         Some(ValueRef::Str(s)) => *s.text() == *call.argv[2],
         Some(_) => return Err(CmdError::WRONG_TYPE),
@@ -419,7 +419,7 @@ fn mset_pairs(engine: &mut Engine, call: &mut Call<'_>, absent_only: bool) -> Cm
         return Err(TOO_LONG);
     }
     let mut keys = pairs.iter().step_by(2);
-    if absent_only && keys.any(|key| engine.look_any(call, key).is_some()) {
+    if absent_only && keys.any(|key| engine.look_entry(call, key).is_some()) {
         call.reply_int(0);
         return DONE;
     }
@@ -469,7 +469,7 @@ fn msetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let wanted = options.condition == Condition::Present;
         for key in pairs.iter().step_by(2) {
             if engine.exists(call, key) != wanted {
-                engine.look_any(call, key);
+                engine.look_entry(call, key);
                 call.reply_int(0);
                 return DONE;
             }
@@ -511,6 +511,12 @@ fn msetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     call.reply_int(1);
     DONE
+}
+
+/// Returns whether `SET` may return or compare the old value.
+pub(crate) fn set_reads_value(argv: &[&[u8]]) -> bool {
+    let mut options = argv.iter().skip(3);
+    options.any(|it| it.eq_ignore_ascii_case(b"GET") || Comparison::named(it).is_some())
 }
 
 /// Reports the key of `SET`, which also needs read access if the `GET` option is given.
@@ -569,14 +575,14 @@ pub const COMMANDS: &[Command] = &Group::String.commands([
         .summary("Reads several strings."),
     Row::write("mset", -3, mset)
         .at_proxy(AtProxy::Split(Combine::Ok))
-        .flags("denyoom blind_write independent_keys")
+        .flags("denyoom blind_write independent_keys no_value")
         .keys(&[key_range(1, -1, 2, "OW update")])
         .args("{key:key value}<data>...")
         .tips("request_policy:multi_shard response_policy:all_succeeded")
         .docs("1.0.1", "O(N)")
         .summary("Sets several strings at once."),
     Row::write("msetex", -4, msetex)
-        .flags("denyoom")
+        .flags("denyoom no_value")
         .keys(&[counted_keys(1, 2, "OW update")])
         .args(
             "numkeys:int {key:key value}<data>... [(NX | XX)<condition>] \
@@ -587,19 +593,19 @@ pub const COMMANDS: &[Command] = &Group::String.commands([
         .docs("9.1.0", "O(N)")
         .summary("Sets several strings at once, with an expiry and a condition."),
     Row::write("msetnx", -3, msetnx)
-        .flags("denyoom independent_keys")
+        .flags("denyoom independent_keys no_value")
         .keys(&[key_range(1, -1, 2, "OW insert")])
         .args("{key:key value}<data>...")
         .docs("1.0.1", "O(N)")
         .summary("Sets several strings at once if none of the keys exists."),
     Row::write("psetex", 4, psetex)
-        .flags("denyoom")
+        .flags("denyoom no_value")
         .keys(&[key_at(1, "OW update")])
         .args("key:key milliseconds:int value")
         .docs("2.6.0", "O(1)")
         .summary("Sets a string with a time to live in milliseconds."),
     Row::write("set", -3, set)
-        .flags("denyoom")
+        .flags("denyoom value_on_request")
         .keys(&[key_at(1, "RW access update variable_flags")])
         .find_keys(set_keys)
         .args(
@@ -614,13 +620,13 @@ pub const COMMANDS: &[Command] = &Group::String.commands([
         .docs("1.0.0", "O(1)")
         .summary("Sets a string."),
     Row::write("setex", 4, setex)
-        .flags("denyoom")
+        .flags("denyoom no_value")
         .keys(&[key_at(1, "OW update")])
         .args("key:key seconds:int value")
         .docs("2.0.0", "O(1)")
         .summary("Sets a string with a time to live in seconds."),
     Row::write("setnx", 3, setnx)
-        .flags("denyoom fast")
+        .flags("denyoom fast no_value")
         .keys(&[key_at(1, "OW insert")])
         .args("key:key value")
         .docs("1.0.0", "O(1)")

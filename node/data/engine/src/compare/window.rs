@@ -1,7 +1,9 @@
 //! The interface through which a value lists its items.
 
 use super::{Cursor, Range, values};
-use crate::keyspace::entry::Entry;
+use crate::keyspace::entry::{Cold, Entry};
+use crate::tier::may_be_cold;
+use crate::value::{Type, ValueRef};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A section of a value, counted from 1, and an index in that section.
@@ -12,6 +14,30 @@ const NO_LIMIT: Offset = (u64::MAX, u128::MAX);
 const PART_NS: usize = 30;
 /// Only this many bytes at each end of a longer element are hashed, because an item is indivisible.
 const END_BYTES: usize = 512 << 10;
+
+/// The estimated time after which a fingerprint omits the remaining items. Without a member order,
+/// the estimate depends only on the content.
+const FINGERPRINT_NS: usize = 20_000;
+
+/// Returns the fingerprint of a value, unless all its fields have expired, and the estimated time.
+pub(crate) fn fingerprint(value: ValueRef<'_>, now_ms: u64) -> (Option<u16>, usize) {
+    let range = Range {
+        from: Cursor::START,
+        to: Cursor::END,
+        now_ms,
+        has_member_order: false,
+    };
+    let mut window = Window::new(&range, FINGERPRINT_NS);
+    values::list_items(value, &mut window);
+    let len = match value {
+        _ if window.stop.is_none() => 0,
+        ValueRef::Str(text) => text.len(),
+        ValueRef::List(_) | ValueRef::Zset(_) => value.elements(),
+        ValueRef::Set(_) | ValueRef::Hash(_) | ValueRef::Stream(_) | ValueRef::Boxed(_) => 0,
+    };
+    let hash = |sum| xxh3_64_with_seed(&len.to_le_bytes(), sum) as u16;
+    (window.sum.map(hash), FINGERPRINT_NS - window.left_ns)
+}
 
 /// Hashes those items of a value that are in a range.
 ///
@@ -47,7 +73,12 @@ impl Window {
 
     /// Returns the digest of a key, unless it has no items in the range, and the offset at which
     /// the budget ran out, if it did.
-    pub(super) fn digest(&mut self, key: u128, entry: &Entry) -> (Option<u64>, Option<Offset>) {
+    pub(super) fn digest(
+        &mut self,
+        key: u128,
+        entry: &Entry,
+        uses_fingerprints: bool,
+    ) -> (Option<u64>, Option<Offset>) {
         if entry.expire_at_ms() < self.range.now_ms {
             return (None, None);
         }
@@ -55,18 +86,40 @@ impl Window {
         self.from = within(self.range.from).unwrap_or((0, 0));
         self.to = within(self.range.to).unwrap_or(NO_LIMIT);
         (self.section, self.sum) = (0, None);
-        let value = entry.value();
-        values::list_items(value, self);
+        match entry.value() {
+            Ok(value) if uses_fingerprints && may_be_cold(value) => {
+                self.add_fingerprint(fingerprint(value, self.range.now_ms))
+            }
+            Ok(value) => values::list_items(value, self),
+            Err(Cold) => {
+                // Charge what the other node may need, so that it can cover the same range.
+                let location = entry.cold_location();
+                let len = location.len as usize;
+                let ns = if entry.ty() == Type::Str {
+                    len / 6
+                } else {
+                    len * 6
+                };
+                self.add_fingerprint((Some(location.summary.fingerprint), ns.min(FINGERPRINT_NS)));
+            }
+        }
         let digest = self.sum.map(|sum| {
             let expiry = entry.expire_at_ms().to_le_bytes();
             let parts = [
                 &key.to_le_bytes()[..],
                 &expiry,
-                value.ty().name().as_bytes(),
+                entry.ty().name().as_bytes(),
             ];
             (parts.iter()).fold(sum, |hash, part| xxh3_64_with_seed(part, hash))
         });
         (digest, self.stop)
+    }
+
+    fn add_fingerprint(&mut self, (fingerprint, ns): (Option<u16>, usize)) {
+        if let Some(fingerprint) = fingerprint {
+            self.item(|window| window.add(&fingerprint.to_le_bytes()));
+        }
+        self.charge(ns);
     }
 
     pub(super) fn is_spent(&self) -> bool {

@@ -9,8 +9,8 @@ use crate::call::{Call, CmdError, Mode};
 use crate::effects::Cause;
 use crate::events::EventClass;
 use crate::evict;
-use crate::keyspace::entry::{Entry, EntryMut, NEVER};
-use crate::keyspace::terms::terms_of;
+use crate::keyspace::entry::{Cold, Entry, EntryMut, NEVER};
+use crate::keyspace::terms::{terms_in, terms_of};
 use crate::keyspace::{Db, Place, field_index, place};
 use crate::value::{DataType, StrRef, Type, Value, ValueRef};
 
@@ -59,7 +59,8 @@ impl Engine {
             .get_mut(usize::from(call.db))?
             .find_mut(place, key)?;
         if is_live(entry, call) {
-            self.snapshots.secure_read(call.db, place.slot, entry);
+            self.snapshots
+                .secure_read(call.db, place.slot, entry, &self.slabs.segments);
             return Some(NonNull::from(entry));
         }
         if call.mode == Mode::Primary {
@@ -103,12 +104,27 @@ impl Engine {
         place: Place,
         key: &[u8],
     ) -> Option<EntryMut<'_>> {
+        let found = self.live_for_expiry(call, place, key)?;
+        found.entry.forget_location(found.slabs);
+        Some(found)
+    }
+
+    /// Like [`live_for_change`](Self::live_for_change), but only the expiry may be modified, so the
+    /// value keeps its location.
+    #[inline]
+    pub(crate) fn live_for_expiry(
+        &mut self,
+        call: &mut Call<'_>,
+        place: Place,
+        key: &[u8],
+    ) -> Option<EntryMut<'_>> {
         let (how, note) = (self.config.eviction, !self.no_touch);
         let mut at = self.live_at(call, place, key)?;
         // SAFETY: `live_at` has just returned `at`. `snapshots` and `slabs` are separate fields, so
         // `secure` does not use `self.dbs`, and the returned reference borrows all of `self`.
         let entry = unsafe { at.as_mut() };
-        self.snapshots.secure(call.db, place.slot, entry);
+        self.snapshots
+            .secure(call.db, place.slot, entry, &self.slabs.segments);
         self.retained.keep(call.db, entry);
         self.uncommitted.note(key);
         self.snapshots.begin_write(call.db, entry);
@@ -171,7 +187,8 @@ impl Engine {
         let Some(mut entry) = space.remove(place, key, &mut self.slabs) else {
             return false;
         };
-        self.snapshots.secure(db, place.slot, &mut entry);
+        self.snapshots
+            .secure(db, place.slot, &mut entry, &self.slabs.segments);
         self.retained.keep(db, &entry);
         self.uncommitted.note(key);
         self.snapshots.on_removed(db, &entry);
@@ -183,8 +200,14 @@ impl Engine {
 
     /// Looks up a value for reading. Counts as an access, and deletes the key if it has expired.
     #[inline]
-    pub fn lookup_read(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<ValueRef<'_>> {
-        self.lookup_entry(call, key).map(|entry| entry.value())
+    pub(crate) fn lookup_read(
+        &mut self,
+        call: &mut Call<'_>,
+        key: &[u8],
+    ) -> Result<Option<ValueRef<'_>>, Cold> {
+        self.lookup_entry(call, key)
+            .map(|entry| entry.value())
+            .transpose()
     }
 
     /// Like `lookup_read`, but returns the entry. The caller must not modify the value.
@@ -223,7 +246,7 @@ impl Engine {
             call.reply_null();
             return Ok(false);
         };
-        match entry.value() {
+        match entry.value()? {
             ValueRef::Str(StrRef::Int(value)) => call.reply_bulk_int(value),
             ValueRef::Str(StrRef::Bytes(bytes)) if bytes.len() < bytes_min => {
                 call.reply_bulk(bytes);
@@ -232,7 +255,7 @@ impl Engine {
             ValueRef::Str(StrRef::Bytes(_)) => match entry.share(bytes_min) {
                 Some(bytes) => call.reply_shared(bytes),
                 None => {
-                    let text = entry.as_str().map(StrRef::text);
+                    let text = entry.as_str()?.map(StrRef::text);
                     call.reply_bulk(text.as_deref().unwrap_or_default());
                 }
             },
@@ -265,15 +288,26 @@ impl Engine {
     ///
     /// Expired keys are treated as absent. Call [`touch_key`](Self::touch_key) on each key first to
     /// delete it if expired and to count the access.
-    pub fn peek_value(&self, call: &Call<'_>, key: &[u8]) -> Option<ValueRef<'_>> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is cold.
+    pub fn peek_value(
+        &self,
+        call: &Call<'_>,
+        key: &[u8],
+    ) -> Result<Option<ValueRef<'_>>, CmdError> {
+        Ok(self.peek_entry(call, key).map(Entry::value).transpose()?)
+    }
+
+    pub(crate) fn peek_entry(&self, call: &Call<'_>, key: &[u8]) -> Option<&Entry> {
         self.find(call.db, self.place(call, key), key)
             .filter(|entry| is_live(entry, call))
-            .map(Entry::value)
     }
 
     /// Counts an access to `key`, deleting it if it has expired. Returns whether the key exists.
     pub fn touch_key(&mut self, call: &mut Call<'_>, key: &[u8]) -> bool {
-        self.lookup_read(call, key).is_some()
+        self.lookup_entry(call, key).is_some()
     }
 
     /// Returns whether `key` exists, deleting it if it has expired. Does not count as an access.
@@ -292,10 +326,9 @@ impl Engine {
         call: &mut Call<'_>,
         key: &[u8],
     ) -> Result<Option<&T>, CmdError> {
-        match self.lookup_read(call, key) {
-            None => Ok(None),
-            Some(value) => T::from_ref(value).map(Some).ok_or(CmdError::WRONG_TYPE),
-        }
+        self.lookup_entry(call, key)
+            .map(|it| it.typed())
+            .transpose()
     }
 
     /// Like [`read`](Self::read), for a write command that inspects the value first. Counts as an
@@ -309,14 +342,20 @@ impl Engine {
         call: &mut Call<'_>,
         key: &[u8],
     ) -> Result<Option<&T>, CmdError> {
-        match self.look_any(call, key) {
-            None => Ok(None),
-            Some(value) => T::from_ref(value).map(Some).ok_or(CmdError::WRONG_TYPE),
-        }
+        self.look_entry(call, key).map(Entry::typed).transpose()
     }
 
     /// Like [`look`](Self::look), for a value of any type.
-    pub(crate) fn look_any(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<ValueRef<'_>> {
+    pub(crate) fn look_any(
+        &mut self,
+        call: &mut Call<'_>,
+        key: &[u8],
+    ) -> Result<Option<ValueRef<'_>>, Cold> {
+        self.look_entry(call, key).map(Entry::value).transpose()
+    }
+
+    /// Like [`look`](Self::look), but does not need the value.
+    pub(crate) fn look_entry(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<&Entry> {
         let place = self.place(call, key);
         let at = self.live_at(call, place, key)?;
         let (how, note) = (self.config.eviction, !self.no_touch);
@@ -325,7 +364,7 @@ impl Engine {
         if note {
             evict::read(&how, call, entry);
         }
-        Some(entry.value())
+        Some(entry)
     }
 
     /// Like [`read`](Self::read), but through a shared borrow; see
@@ -335,10 +374,7 @@ impl Engine {
     ///
     /// Returns `WRONGTYPE` if the key holds another type.
     pub fn peek<T: DataType>(&self, call: &Call<'_>, key: &[u8]) -> Result<Option<&T>, CmdError> {
-        match self.peek_value(call, key) {
-            None => Ok(None),
-            Some(value) => T::from_ref(value).map(Some).ok_or(CmdError::WRONG_TYPE),
-        }
+        self.peek_entry(call, key).map(Entry::typed).transpose()
     }
 
     /// Looks up a string value for reading.
@@ -352,7 +388,7 @@ impl Engine {
         call: &mut Call<'_>,
         key: &[u8],
     ) -> Result<Option<StrRef<'_>>, CmdError> {
-        match self.lookup_read(call, key) {
+        match self.lookup_read(call, key)? {
             None => Ok(None),
             Some(ValueRef::Str(s)) => Ok(Some(s)),
             Some(_) => Err(CmdError::WRONG_TYPE),
@@ -376,9 +412,7 @@ impl Engine {
         let place = self.place(call, key);
         match self.live_for_change(call, place, key) {
             None => Ok(None),
-            Some(EntryMut { entry, .. }) => T::from_mut(entry.value_mut())
-                .map(Some)
-                .ok_or(CmdError::WRONG_TYPE),
+            Some(EntryMut { entry, .. }) => entry.typed_mut().map(Some),
         }
     }
 
@@ -401,7 +435,7 @@ impl Engine {
             Some(at) => unsafe { self.entry_at(at) },
             None => self.insert(call, place, key, empty().into_value()),
         };
-        T::from_mut(entry.value_mut()).ok_or(CmdError::WRONG_TYPE)
+        entry.typed_mut()
     }
 
     /// Inserts a key without an expiry. The key must be absent and the call's database must exist.
@@ -446,9 +480,9 @@ impl Engine {
         };
         match self.live_for_change(call, place, key) {
             Some(mut entry) => {
-                call.notify_overwritten(key, Some(entry.value().ty()), value.ty());
+                call.notify_overwritten(key, Some(entry.ty()), value.ty());
                 let noted = field_index::noted(&entry);
-                let terms = terms_of(hasher, entry.value());
+                let terms = terms_in(hasher, &entry);
                 let new_terms = terms_of(hasher, value.as_ref());
                 let old = entry.take_if_large();
                 entry.set_value(value);
@@ -478,7 +512,7 @@ impl Engine {
     pub(crate) fn overwritten_type(&self, call: &Call<'_>, key: &[u8]) -> Option<Type> {
         let classes = EventClass::OVERWRITTEN.and(EventClass::TYPE_CHANGED);
         match call.fx.wanted_events().meets(classes) {
-            true => self.peek_value(call, key).map(|value| value.ty()),
+            true => self.peek_entry(call, key).map(Entry::ty),
             false => None,
         }
     }
@@ -515,8 +549,9 @@ impl Engine {
         let hasher = self.hasher;
         if let Some(mut entry) = self.live_for_change(call, place, key) {
             let (noted, terms) = match entry.value() {
-                ValueRef::Hash(hash) => (hash.noted(), Default::default()),
-                value => (NEVER, terms_of(hasher, value)),
+                Ok(ValueRef::Hash(hash)) => (hash.noted(), Default::default()),
+                Ok(value) => (NEVER, terms_of(hasher, value)),
+                Err(Cold) => (NEVER, Default::default()),
             };
             let old = entry.take_if_large();
             match (int, offered) {
@@ -562,7 +597,7 @@ impl Engine {
         self.dbs[db].set_expiry(place, key, at, &mut self.slabs);
     }
 
-    /// Removes a key, expired or not, and returns its value and expiry.
+    /// Removes a key, expired or not, and returns its value, which must be resident, and expiry.
     pub(crate) fn take(&mut self, db: u16, place: Place, key: &[u8]) -> Option<(Value, Ttl)> {
         let (entry, ttl) = self.take_entry(db, place, key)?;
         Some((entry.into_value(&mut self.slabs), ttl))
@@ -596,11 +631,13 @@ impl Engine {
     fn take_entry(&mut self, db: u16, place: Place, key: &[u8]) -> Option<(Entry, Ttl)> {
         let space = self.dbs.get_mut(usize::from(db))?;
         let mut entry = space.remove(place, key, &mut self.slabs)?;
-        self.snapshots.secure(db, place.slot, &mut entry);
+        self.snapshots
+            .secure(db, place.slot, &mut entry, &self.slabs.segments);
         self.retained.keep(db, &entry);
         self.uncommitted.note(key);
         // Writes under another name cannot be traced to the frozen copy.
         self.snapshots.on_removed(db, &entry);
+        entry.forget_location(&mut self.slabs);
         let ttl = entry.expiry().map_or(Ttl::Clear, Ttl::At);
         Some((entry, ttl))
     }

@@ -18,6 +18,7 @@
 //!             collection      the value itself (16 or 17 bytes); see `types/packed.rs`
 //!             stream          pointer (8 bytes)
 //!             module value    fat pointer (16 bytes)
+//!             cold value      its location (14 bytes); see `tier.rs`
 //! ```
 //!
 //! A 16-byte key with a 32-byte value takes 55 bytes, or 60 with an expiry, plus a 5-byte reference
@@ -28,6 +29,9 @@
 //! the exact size classes, or if its key exceeds 255 bytes. Entries larger than [`PIECE_MAX`] (keys
 //! of several kilobytes) are `INDIRECT`: a 16-byte stub whose last eight bytes point to the actual
 //! entry.
+//!
+//! A *cached* entry has a location after its payload. It is always `LONG`, which frees the `key_len`
+//! byte for its heat. That byte is zero in all other `LONG` entries.
 //!
 //! # Soundness
 //!
@@ -46,6 +50,7 @@
 //! never leave this crate.
 
 mod entry_mut;
+mod located;
 mod notes;
 mod value;
 
@@ -54,10 +59,12 @@ use std::fmt;
 use std::ptr;
 
 pub(crate) use self::entry_mut::EntryMut;
+pub(crate) use self::located::Cold;
 use self::value::HEAP;
 pub(crate) use self::value::{FREE_AT_ONCE, INLINE_MAX};
 use super::slabs::{self, EXACT_MAX, PIECE_MAX, Ref, Slabs, piece_bytes};
 use crate::boxed_value::BoxedValue;
+use crate::tier::Location;
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
 use holdfast_heap::Mover;
 
@@ -104,11 +111,13 @@ enum Kind {
     Boxed,
     /// Placeholder left after a set was moved out of the payload.
     Gone,
+    /// A value of any type that is not in memory.
+    Cold,
 }
 
 /// Mask of the kind in the flags byte.
 const KIND: u8 = 0x0f;
-const _: () = assert!(Kind::Gone as u8 <= KIND);
+const _: () = assert!(Kind::Cold as u8 <= KIND);
 
 impl Kind {
     #[inline]
@@ -131,7 +140,7 @@ impl Kind {
     /// Returns whether the payload owns memory outside the entry.
     #[inline]
     fn is_pointing(self) -> bool {
-        self >= Kind::Heap
+        self >= Kind::Heap && self != Kind::Cold
     }
 }
 
@@ -172,6 +181,7 @@ struct Shape {
     key_len: usize,
     /// Length of an inline string; zero for other kinds.
     str_len: usize,
+    is_cached: bool,
 }
 
 /// Returns the number of bytes needed to store the expiry `at_ms`.
@@ -199,9 +209,15 @@ fn expiry_of(flags: u8) -> usize {
 impl Shape {
     #[inline]
     fn is_long(self) -> bool {
-        self.key_len > 255
+        self.is_cached
+            || self.key_len > 255
             || (self.kind.is_inline()
                 && HEADER + self.expiry + self.key_len + self.str_len > EXACT_MAX)
+    }
+
+    #[inline]
+    fn has_location(self) -> bool {
+        self.is_cached || self.kind == Kind::Cold
     }
 
     #[inline]
@@ -226,12 +242,13 @@ impl Shape {
             Kind::Hash => size_of::<HashValue>(),
             Kind::Stream => size_of::<*mut StreamValue>(),
             Kind::Boxed => size_of::<*mut dyn BoxedValue>(),
+            Kind::Cold => Location::BYTES,
         }
     }
 
     #[inline]
     fn size(self) -> usize {
-        self.payload_offset() + self.payload()
+        self.payload_offset() + self.payload() + usize::from(self.is_cached) * Location::BYTES
     }
 
     fn flags(self) -> u8 {
@@ -290,7 +307,10 @@ impl Entry {
             };
             base.cast::<Header>().write(Header {
                 flags: shape.flags(),
-                key_len: shape.key_len as u8,
+                key_len: match shape.is_long() {
+                    true => u8::from(shape.is_cached) * located::UNUSED,
+                    false => shape.key_len as u8,
+                },
                 version,
                 access,
             });
@@ -325,6 +345,7 @@ impl Entry {
             expiry: expiry_bytes(until),
             key_len: key.len(),
             str_len,
+            is_cached: false,
         };
         let version = (version as u16).to_le_bytes();
         Entry::allocate(slabs, shape, key, until, version, [0; 3])
@@ -400,6 +421,7 @@ impl Entry {
                     expiry,
                     key_len,
                     str_len,
+                    is_cached: false,
                 };
                 return (base, shape);
             }
@@ -411,6 +433,7 @@ impl Entry {
                 expiry: expiry_of(flags),
                 key_len: lengths.read_unaligned() as usize,
                 str_len: lengths.add(1).read_unaligned() as usize,
+                is_cached: (*base.cast::<Header>()).key_len != 0,
             };
             (base, shape)
         }
@@ -515,7 +538,11 @@ impl Entry {
         let old = self.shape();
         let head = self.head();
         let (version, access) = (head.version, head.access);
-        let moved = Entry::allocate(slabs, new, self.key(), expire_at_ms, version, access);
+        let mut moved = Entry::allocate(slabs, new, self.key(), expire_at_ms, version, access);
+        if old.is_cached && new.is_cached {
+            moved.head_mut().key_len = head.key_len;
+            moved.write_location(self.cold_location());
+        }
         // SAFETY: both payloads have at least `keep` bytes.
         unsafe {
             ptr::copy_nonoverlapping(self.payload(), moved.payload(), keep);
@@ -546,6 +573,13 @@ impl Entry {
     /// Changes the payload to `kind`, reallocating if necessary and keeping its first `keep` bytes.
     fn reshape_payload(&mut self, slabs: &mut Slabs, kind: Kind, str_len: usize, keep: usize) {
         let old = self.shape();
+        if old.has_location() {
+            assert!(
+                !old.is_cached,
+                "a value changes without losing its location"
+            );
+            self.release_location(slabs);
+        }
         let new = Shape {
             kind,
             str_len,
@@ -604,9 +638,12 @@ impl Entry {
     /// Frees the entry and drops its value immediately.
     pub fn free(mut self, slabs: &mut Slabs) {
         self.drop_owned();
-        let size = self.shape().size();
+        let shape = self.shape();
+        if shape.has_location() {
+            self.release_location(slabs);
+        }
         // SAFETY: the entry is consumed.
-        unsafe { self.free_memory(slabs, size) };
+        unsafe { self.free_memory(slabs, shape.size()) };
     }
 }
 

@@ -119,7 +119,7 @@ impl FieldIndex {
 #[inline]
 pub(crate) fn noted(entry: &Entry) -> u64 {
     match entry.value() {
-        ValueRef::Hash(hash) => hash.noted(),
+        Ok(ValueRef::Hash(hash)) => hash.noted(),
         _ => NEVER,
     }
 }
@@ -128,7 +128,7 @@ pub(crate) fn noted(entry: &Entry) -> u64 {
 #[inline]
 pub(crate) fn note(entry: &mut Entry) -> u64 {
     match entry.value_mut() {
-        ValueMut::Hash(hash) => {
+        Ok(ValueMut::Hash(hash)) => {
             let due = hash.next_due();
             hash.set_noted(due);
             due

@@ -23,7 +23,7 @@ use holdfast_ids::{SLOTS, SlotSet};
 use slabs::Slabs;
 use smallvec::{SmallVec, smallvec};
 use table::Table;
-use terms::{TermIndex, terms_of};
+use terms::{TermIndex, terms_in, terms_of};
 
 /// A key's slot and hash, computed once per command and reused for each lookup.
 #[derive(Clone, Copy, Debug)]
@@ -341,7 +341,7 @@ impl Db {
     /// Inserts an entry whose key must not exist yet.
     pub fn insert(&mut self, place: Place, mut entry: Entry, slabs: &mut Slabs) -> &mut Entry {
         self.fields.insert(field_index::note(&mut entry), place);
-        if let value @ ValueRef::Boxed(_) = entry.value() {
+        if let Ok(value @ ValueRef::Boxed(_)) = entry.value() {
             self.terms.insert(&terms_of(self.hasher, value), place);
             self.note_links(value);
         }
@@ -375,8 +375,7 @@ impl Db {
         self.groups[slot / GROUP] -= 1;
         self.expiries.remove(entry.expire_at_ms());
         self.fields.remove(field_index::noted(&entry), place);
-        self.terms
-            .remove(&terms_of(self.hasher, entry.value()), place);
+        self.terms.remove(&terms_in(self.hasher, &entry), place);
         Some(entry)
     }
 

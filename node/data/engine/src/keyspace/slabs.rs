@@ -1,4 +1,5 @@
-//! What all tables of an engine share: the allocator of their entries and groups, and their salts.
+//! What all tables of an engine share: the allocator of their entries and groups, their salts, and
+//! the segments that their entries refer to.
 //!
 //! A [`Ref`] may only be dereferenced while its piece is allocated and its `Slabs` is alive;
 //! `entry.rs` and `table.rs` explain how they ensure this.
@@ -32,6 +33,7 @@ pub(crate) fn prefetch_lines<T>(items: &[T]) {
 #[derive(Default)]
 pub(crate) struct Slabs {
     pieces: holdfast_heap::Slabs,
+    pub segments: crate::tier::Segments,
     /// Number of table salts handed out, used to seed the next one.
     tables: u64,
     /// Whether all tables use the same salt, and thus the same mapping of keys to groups.

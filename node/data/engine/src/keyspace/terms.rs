@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use super::Place;
+use super::entry::{Cold, Entry};
 use super::field_index::{PairSet, SlotFields};
 use super::hash::KeyHasher;
 use crate::value::ValueRef;
@@ -34,6 +35,14 @@ pub(crate) fn terms_of(hasher: KeyHasher, value: ValueRef<'_>) -> Terms {
         value.each_term(&mut |term| terms.push(hasher.hash(term)));
     }
     terms
+}
+
+/// Returns the terms of an entry's value. Types with terms never spill.
+#[inline]
+pub(crate) fn terms_in(hasher: KeyHasher, entry: &Entry) -> Terms {
+    entry
+        .value()
+        .map_or_else(|Cold| Terms::new(), |value| terms_of(hasher, value))
 }
 
 impl TermIndex {

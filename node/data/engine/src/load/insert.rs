@@ -8,6 +8,7 @@ use crate::injected::injected;
 use crate::keyspace::entry::Entry;
 use crate::keyspace::table::Table;
 use crate::keyspace::{Place, slabs};
+use crate::tier::Handle;
 use crate::value::{Type, ValueRef};
 use holdfast_ids::SLOTS;
 
@@ -106,6 +107,7 @@ impl Engine {
         mut show: impl FnMut(u16, &[u8], Option<u64>, ValueRef<'_>) -> bool,
     ) -> Result<u64, LoadError> {
         assert!(batch.placer == self.placer(), "a batch for another engine");
+        assert!(batch.segments.is_none(), "cold values cannot be shown");
         let how = LoadMode {
             now_ms: 0,
             keeps_expired: true,
@@ -118,7 +120,7 @@ impl Engine {
                 result = Err(LoadError::Database(item.db));
                 break;
             };
-            result = self.load_one(&batch.bytes, item, how);
+            result = self.load_one(&batch.bytes, &[], item, how);
             if result.is_err() {
                 break;
             }
@@ -128,7 +130,11 @@ impl Engine {
                 hash: item.hash,
             };
             let entry = self.dbs[usize::from(db)].find(place, key);
-            if entry.is_some_and(|entry| show(db, key, entry.expiry(), entry.value())) {
+            if let Some(entry) = entry
+                && entry
+                    .value()
+                    .is_ok_and(|value| show(db, key, entry.expiry(), value))
+            {
                 loaded += 1;
             } else {
                 self.remove(db, place, key);
@@ -220,13 +226,15 @@ impl Engine {
         for at in 0..keys.len() {
             self.prefetch_ahead(keys, at);
             let item = &mut keys[at];
-            let loaded = self.load_one(bytes, item, how);
+            let loaded = self.load_one(bytes, &[], item, how);
             loaded.map_err(|error| format!("{error:?}"))?;
             let Some(show) = &mut show else { continue };
             let key = &bytes[item.at as usize..(item.at + item.len) as usize];
             let (slot, hash) = (item.slot, item.hash);
-            if let Some(entry) = self.dbs[usize::from(db)].find(Place { slot, hash }, key) {
-                show(key, entry.expiry(), entry.value());
+            if let Some(entry) = self.dbs[usize::from(db)].find(Place { slot, hash }, key)
+                && let Ok(value) = entry.value()
+            {
+                show(key, entry.expiry(), value);
             }
         }
         Ok(keys.len() as u64)
@@ -253,9 +261,11 @@ impl Engine {
             placer,
             bytes,
             keys,
+            segments,
             ..
         } = batch;
         assert!(*placer == self.placer(), "a batch for another engine");
+        let segments = segments.as_deref().map_or(&[][..], Vec::as_slice);
         let expired_by_ms = if how.keeps_expired { 0 } else { how.now_ms };
         for at in 0..keys.len() {
             prefetch_batch(bytes, keys, at);
@@ -271,7 +281,7 @@ impl Engine {
                 counts.hashes_expired += 1;
                 continue;
             }
-            self.load_one(bytes, item, how)?;
+            self.load_one(bytes, segments, item, how)?;
             counts.loaded += 1;
         }
         Ok(())
@@ -285,6 +295,7 @@ impl Engine {
     fn load_one(
         &mut self,
         bytes: &[u8],
+        segments: &[Handle],
         item: &mut LoadKey,
         how: LoadMode,
     ) -> Result<(), LoadError> {
@@ -313,9 +324,14 @@ impl Engine {
             }
             Content::Int(value) => Entry::new_int_until(slabs, key, value, epoch, until),
             Content::Other(value) => Entry::new_until(slabs, key, value, epoch, until),
+            Content::Cold(location) => {
+                let record = (&segments[location.segment as usize], location);
+                Entry::new_cold_until(slabs, key, record, epoch, until)
+            }
         };
         evict::noted(&self.config.eviction, item.access, how.now_ms, &mut entry);
         self.uncommitted.note(key);
+        self.tier.touch(key);
         self.dbs[usize::from(db)].insert(place, entry, &mut self.slabs);
         if !(injected("index_misses_slot") && self.is_hidden(place.slot)) {
             self.feed.loaded(db, key);

@@ -215,7 +215,7 @@ impl Snapshots {
     /// Returns the number of the latest frozen copy of a module value.
     #[cold]
     fn module_copy(&self, db: u16, entry: &Entry) -> Option<u64> {
-        let ValueRef::Boxed(_) = entry.value() else {
+        let Ok(ValueRef::Boxed(_)) = entry.value() else {
             return None;
         };
         let db = self.databases.lasting(db);
@@ -254,7 +254,7 @@ impl Snapshots {
         let (slot, hash) = (*slot, db.hasher().hash(key));
         let entry = db.find_mut(keyspace::Place { slot, hash }, key);
         mover.begin_step(THAW_ALLOCATIONS);
-        match entry.map(Entry::value_mut) {
+        match entry.and_then(|it| it.value_mut().ok()) {
             Some(ValueMut::List(it)) => it.relocate(mover),
             Some(ValueMut::Set(it)) => it.relocate(mover),
             Some(ValueMut::Zset(it)) => it.relocate(mover),
@@ -272,21 +272,21 @@ impl Snapshots {
     /// Queues a frozen copy of an entry for the snapshots that need it. Returns `false` if there are
     /// none, or if the entry must be captured at once. `db` is a stable number.
     pub(super) fn freeze(&mut self, db: u16, slot: u16, entry: &mut Entry) -> bool {
-        if !self.lacks(slot, entry) {
+        let (true, Ok(value)) = (self.lacks(slot, entry), entry.value()) else {
             return false;
-        }
+        };
         let memory = &mut self.frozen;
-        let Some(size) = memory.admit(entry.value(), memory.gauge.room()) else {
+        let Some(size) = memory.admit(value, memory.gauge.room()) else {
             return false;
         };
         memory.total.bytes += size.bytes;
         memory.total.medium_bytes += size.medium_bytes;
-        let is_boxed = matches!(entry.value(), ValueRef::Boxed(_));
+        let is_boxed = matches!(value, ValueRef::Boxed(_));
         memory.latest += 1;
         let before = thread_balance();
         let mut frozen = Frozen {
             number: memory.latest,
-            value: frozen_copy(entry.value_mut(), &memory.meter),
+            value: frozen_copy(entry.value_mut().expect("it is resident"), &memory.meter),
             expiry: entry.expiry(),
             access: entry.access(),
             size,

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use super::Running;
 use super::frozen::Frozen;
 use crate::keyspace::entry::Entry;
+use crate::tier::Segments;
 use crate::value::ValueRef;
 
 /// Values up to these limits are captured in one call.
@@ -132,11 +133,17 @@ impl Large {
     }
 
     /// Passes the next chunk to each snapshot that still needs the entry.
-    pub fn give_piece(&mut self, running: &mut [Running], epoch: u32, entry: &mut Entry) -> Given {
+    pub fn give_piece(
+        &mut self,
+        running: &mut [Running],
+        epoch: u32,
+        entry: &mut Entry,
+        segments: &Segments,
+    ) -> Given {
         if self.upto.is_none() {
             self.add_receivers(running, epoch, entry);
         }
-        let given = self.give_from(running, Some(entry));
+        let given = self.give_from(running, Some(entry), segments);
         if let (Given::All, Some(upto)) = (given, self.upto) {
             entry.set_version(upto);
         }
@@ -144,9 +151,14 @@ impl Large {
     }
 
     /// Captures the next chunk of the frozen copy or, if there is none, of `entry`.
-    pub fn give_from(&mut self, running: &mut [Running], entry: Option<&Entry>) -> Given {
+    pub fn give_from(
+        &mut self,
+        running: &mut [Running],
+        entry: Option<&Entry>,
+        segments: &Segments,
+    ) -> Given {
         let (value, expiry, access) = match (&self.frozen, entry) {
-            (Some(it), _) => (it.value.as_ref(), it.expiry, it.access),
+            (Some(it), _) => (Ok(it.value.as_ref()), it.expiry, it.access),
             (None, Some(it)) => (it.value(), it.expiry(), it.access()),
             // The entry was captured when it was removed.
             (None, None) => return Given::All,
@@ -154,10 +166,15 @@ impl Large {
         self.left.retain_mut(|(number, from)| {
             let snapshot = running.iter_mut().find(|s| s.number == *number);
             let snapshot = snapshot.expect("a snapshot leaves the queue when it ends");
-            let (db, sink) = (snapshot.name(self.db), &mut snapshot.sink);
             if *from == 0 {
-                sink.accessed(access);
+                snapshot.sink.accessed(access);
+                if entry.is_some_and(|it| snapshot.give_location(self.db, self.slot, it, segments))
+                {
+                    return false;
+                }
             }
+            let value = value.expect("a partially captured value stays in memory");
+            let (db, sink) = (snapshot.name(self.db), &mut snapshot.sink);
             let next = sink.piece(db, self.slot, &self.key, expiry, value, *from);
             *from = next.unwrap_or(0);
             next.is_some()
@@ -182,12 +199,13 @@ pub(super) fn finish(
     db: u16,
     slot: u16,
     entry: &mut Entry,
+    segments: &Segments,
 ) {
     let Some(first) = list.front_mut() else {
         return;
     };
     if first.upto.is_some() && first.is_of(db, slot, entry.key()) {
-        while first.give_piece(running, epoch, entry) == Given::Part {}
+        while first.give_piece(running, epoch, entry, segments) == Given::Part {}
         list.pop_front();
     }
 }

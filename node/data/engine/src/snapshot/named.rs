@@ -7,6 +7,7 @@ use super::{Running, SnapshotId, SnapshotSink, Snapshots, Work, defer, give, str
 use crate::keyspace::{Db, place};
 use crate::repair::KeyNames;
 use crate::slots::SlotFilter;
+use crate::tier::Segments;
 
 /// A snapshot's progress through its key names in one database.
 #[derive(Debug)]
@@ -39,7 +40,7 @@ impl Snapshots {
     }
 
     /// Captures the next key of the snapshot at index `at`. Returns the budget cost in keys.
-    pub(super) fn named_step(&mut self, at: usize, dbs: &mut [Db]) -> isize {
+    pub(super) fn named_step(&mut self, at: usize, dbs: &mut [Db], segments: &Segments) -> isize {
         let Running { work, only, .. } = &mut self.running[at];
         let (Some(Work::Named(cursor)), Some(names)) = (work.front_mut(), only) else {
             unreachable!("the snapshot has no key names to look up");
@@ -61,7 +62,15 @@ impl Snapshots {
         if defer(&mut self.large, Some(hasher), u32::MAX, location, entry) {
             return 1;
         }
-        give(&mut self.running, epoch, epoch, db, place.slot, entry);
+        give(
+            &mut self.running,
+            epoch,
+            epoch,
+            db,
+            place.slot,
+            entry,
+            segments,
+        );
         1 + string_cost(entry)
     }
 }

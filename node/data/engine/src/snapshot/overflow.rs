@@ -31,7 +31,7 @@ impl Overflows {
     /// Records that a change to `entry` has overflowed a sink.
     #[cold]
     pub fn blame(&mut self, db: u16, entry: &Entry, epoch: u32) {
-        if large::is_large(entry.value()) {
+        if entry.value().is_ok_and(large::is_large) {
             self.add_hot(db, entry.key(), epoch);
         }
     }
@@ -52,7 +52,10 @@ impl Snapshots {
     /// the shared parts than fit into memory.
     #[cold]
     pub(super) fn make_room_to_change(&mut self, entry: &Entry) {
-        if !self.frozen.is_too_short_for(entry.value()) {
+        if !entry
+            .value()
+            .is_ok_and(|it| self.frozen.is_too_short_for(it))
+        {
             return;
         }
         while let Some(item) =

@@ -3,6 +3,7 @@
 use std::any::Any;
 
 use crate::derived::MemoryGauge;
+use crate::tier::ColdRef;
 use crate::value::ValueRef;
 
 /// Receives the keys of a snapshot.
@@ -17,6 +18,14 @@ pub trait SnapshotSink: Send {
         expire_at_ms: Option<u64>,
         value: ValueRef<'_>,
     );
+
+    /// Like [`key`](Self::key), for a value in a segment.
+    fn cold(&mut self, db: u16, slot: u16, key: &[u8], expire_at_ms: Option<u64>, cold: ColdRef);
+
+    /// Returns whether cached values in durable segments should also be passed as cold.
+    fn takes_locations(&self) -> bool {
+        false
+    }
 
     /// Receives one chunk of a large value. `from` is 0 at first and then the result of the
     /// previous call, until that is `None`.

@@ -130,7 +130,7 @@ impl<'a> Scope<'a> {
 pub struct Reading<'a>(&'a Scope<'a>);
 
 impl Reading<'_> {
-    /// Like [`Engine::stored`], but prefers the old values of the task's [`Retention`].
+    /// Like [`Engine::resident`], but prefers the old values of the task's [`Retention`].
     #[inline]
     pub fn stored(&self, db: u16, key: &[u8]) -> Option<(ValueRef<'_>, Option<u64>)> {
         let loan = self.0.loan.get();
@@ -139,7 +139,7 @@ impl Reading<'_> {
         let (engine, old) =
             unsafe { (loan.engine?.as_ref(), loan.old_values.map(|it| it.as_ref())) };
         old.and_then(|it| it.get(db, key))
-            .or_else(|| engine.stored(db, key))
+            .or_else(|| engine.resident(db, key))
     }
 }
 

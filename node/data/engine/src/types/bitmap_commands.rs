@@ -256,7 +256,7 @@ fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let mut texts = SmallVec::<[_; 4]>::with_capacity(keys.len());
     for key in keys {
-        texts.push(match engine.peek_value(call, key) {
+        texts.push(match engine.peek_value(call, key)? {
             None => StrRef::Bytes(b"").text(),
             Some(ValueRef::Str(s)) => s.text(),
             Some(_) => return Err(CmdError::WRONG_TYPE),

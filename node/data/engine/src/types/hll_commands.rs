@@ -26,7 +26,7 @@ fn read<'e>(
     call: &mut Call<'_>,
     key: &[u8],
 ) -> Result<Option<(StrText<'e>, Form)>, CmdError> {
-    of_value(engine.lookup_read(call, key))
+    of_value(engine.lookup_read(call, key)?)
 }
 
 /// Like `read`, but for a command that inspects the value before writing it.
@@ -35,7 +35,7 @@ fn look<'e>(
     call: &mut Call<'_>,
     key: &[u8],
 ) -> Result<Option<(StrText<'e>, Form)>, CmdError> {
-    of_value(engine.look_any(call, key))
+    of_value(engine.look_any(call, key)?)
 }
 
 fn of_value(value: Option<ValueRef<'_>>) -> Result<Option<(StrText<'_>, Form)>, CmdError> {

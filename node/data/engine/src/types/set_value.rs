@@ -150,7 +150,7 @@ impl SetValue {
 
     /// Converts an intset or listpack to the `hashtable` encoding, in a form that has room for
     /// `members` more members of `bytes` bytes in total.
-    fn make_room(&mut self, members: usize, bytes: usize, limits: &TypeLimits) {
+    pub fn make_room(&mut self, members: usize, bytes: usize, limits: &TypeLimits) {
         if self.len() + members > limits.set_entries.min(PACKED_MEMBERS_MAX) {
             return self.make_table(0);
         }

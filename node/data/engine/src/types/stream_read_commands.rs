@@ -384,7 +384,7 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     for key in read.keys {
         engine.touch_key(call, key);
         if read.min_idle_ms.is_some()
-            && let Some(crate::ValueRef::Stream(stream)) = engine.peek_value(call, key)
+            && let Some(crate::ValueRef::Stream(stream)) = engine.peek_value(call, key)?
         {
             claim_bytes += stream.groups.get(name).map_or(0, |it| it.bytes_to_claim());
         }

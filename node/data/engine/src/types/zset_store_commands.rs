@@ -271,7 +271,7 @@ impl<'a> Combine<'a> {
         let bytes_max = engine.zset_bytes_max(call);
         let mut sources = Vec::new();
         for (key, weight) in self.keys.iter().zip(&self.weights) {
-            let source = engine.peek_value(call, key).map(Source::of).transpose()?;
+            let source = engine.peek_value(call, key)?.map(Source::of).transpose()?;
             sources.push((source, *weight));
         }
         if operation != Operation::Diff {
@@ -337,7 +337,7 @@ fn keys_of<'a>(
     let keys = call.argv.get(at + 1..end).ok_or(CmdError::SYNTAX)?;
     for key in keys {
         engine.touch_key(call, key);
-        engine.peek_value(call, key).map(Source::of).transpose()?;
+        engine.peek_value(call, key)?.map(Source::of).transpose()?;
     }
     Ok(keys)
 }
@@ -450,7 +450,7 @@ fn zintercard(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let mut sources = Vec::new();
     for key in keys {
-        sources.push(engine.peek_value(call, key).map(Source::of).transpose()?);
+        sources.push(engine.peek_value(call, key)?.map(Source::of).transpose()?);
     }
     let mut n = 0;
     if let Some(mut sources) = sources.into_iter().collect::<Option<Vec<_>>>() {

@@ -19,5 +19,6 @@ mod snapshots;
 mod strings_against_valkey;
 mod strings_and_keys;
 mod tasks;
+mod tiering;
 mod types_against_valkey;
 mod types_effects;

@@ -3,6 +3,7 @@
 use std::any::Any;
 
 use holdfast_engine::repair::{KeyNames, StaleKeys};
+use holdfast_engine::tier::ColdRef;
 use holdfast_engine::{
     ApplyError, ApplyState, Engine, Rng, SnapshotProgress, SnapshotSink, ValueRef,
 };
@@ -14,6 +15,10 @@ use holdfast_fixtures::held::held;
 struct CopySink(Engine);
 
 impl SnapshotSink for CopySink {
+    fn cold(&mut self, _: u16, _: u16, _: &[u8], _: Option<u64>, _: ColdRef) {
+        unreachable!("nothing has spilled");
+    }
+
     fn key(&mut self, db: u16, _: u16, key: &[u8], expiry: Option<u64>, value: ValueRef<'_>) {
         assert!(self.0.stored(db, key).is_none(), "a key is captured once");
         self.0.load_key(db, key, expiry, value.to_value());

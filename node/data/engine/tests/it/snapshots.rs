@@ -5,6 +5,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 
 use holdfast_engine::digest::ValueDigest;
+use holdfast_engine::tier::ColdRef;
 use holdfast_engine::{
     Mode, Rng, SlotFilter, SnapshotId, SnapshotProgress, SnapshotSink, ValueRef, key_slot,
 };
@@ -35,6 +36,10 @@ struct Gather {
 }
 
 impl SnapshotSink for Gather {
+    fn cold(&mut self, _: u16, _: u16, _: &[u8], _: Option<u64>, _: ColdRef) {
+        unreachable!("nothing has spilled");
+    }
+
     fn key(
         &mut self,
         db: u16,
@@ -306,6 +311,10 @@ struct Lists(BTreeMap<Vec<u8>, Vec<Vec<u8>>>);
 const ELEMENTS: usize = 50;
 
 impl SnapshotSink for Lists {
+    fn cold(&mut self, _: u16, _: u16, _: &[u8], _: Option<u64>, _: ColdRef) {
+        unreachable!("nothing has spilled");
+    }
+
     fn key(&mut self, _: u16, _: u16, key: &[u8], _: Option<u64>, _: ValueRef<'_>) {
         panic!("{} comes whole", key.escape_ascii());
     }

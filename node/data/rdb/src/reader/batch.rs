@@ -5,6 +5,7 @@ use super::{
 };
 use crate::decode::{Decoded, Input, Stop, Text, decode_whole};
 use crate::format::{kind, op};
+use crate::key_file::Opened;
 use crate::long::LongString;
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{AccessNote, LoadBatch, LoadHead};
@@ -46,6 +47,26 @@ impl RdbReader {
                     },
                     value,
                 ),
+                Some(Event::ColdKey {
+                    db,
+                    key,
+                    expire_at_ms,
+                    idle_s,
+                    frequency,
+                    cold,
+                }) => {
+                    let head = Attributes {
+                        expire_at_ms,
+                        idle_s,
+                        frequency,
+                    }
+                    .head(db, &key);
+                    batch.push_cold(
+                        &head,
+                        &self.segments.all,
+                        cold.location(self.segments.latest),
+                    );
+                }
                 other => return Ok(other),
             }
         }
@@ -92,6 +113,7 @@ impl RdbReader {
                 self.attributes,
                 &mut self.scratch,
                 &self.options.limits,
+                &self.segments,
                 batch,
             )
             .unwrap_or(false)
@@ -138,21 +160,23 @@ fn access_note(idle_s: Option<u64>, frequency: Option<u8>) -> Option<AccessNote>
     frequency.or(idle_s.map(AccessNote::IdleSeconds))
 }
 
-/// Reads a key whose value is stored as one short string, and its attributes. Returns `false` for
-/// any other record. These are left to the general path, as are errors.
+/// Reads a key whose value is one short string or a location, and its attributes. Returns `false`
+/// for any other record. These are left to the general path, as are errors.
 fn read_small_key(
     input: &mut Input<'_>,
     db: u32,
     mut attributes: Attributes,
     [key_scratch, scratch]: &mut [Vec<u8>; 2],
     limits: &TypeLimits,
+    segments: &Opened,
     batch: &mut LoadBatch,
 ) -> Result<bool, Stop> {
     let kind @ (kind::STRING
     | kind::HASH_LISTPACK
     | kind::ZSET_LISTPACK
     | kind::SET_LISTPACK
-    | kind::SET_INTSET) = read_attributes(input, &mut attributes)?
+    | kind::SET_INTSET
+    | op::LOCATION) = read_attributes(input, &mut attributes)?
     else {
         return Ok(false);
     };
@@ -170,6 +194,10 @@ fn read_small_key(
         && let Some(bytes) = input.plain_string()
     {
         batch.push_str(&head, bytes);
+        return Ok(true);
+    }
+    if kind == op::LOCATION {
+        batch.push_cold(&head, &segments.all, segments.read_location(input)?);
         return Ok(true);
     }
     if LongString::begin(input)?.is_some() {

@@ -14,7 +14,7 @@ fn short_steps_rebuild_an_equal_collection() {
         source.run("DEL other");
         source.run(&format!("EXPIRE {key} 77"));
         target.run(&format!("SET {key} stale"));
-        let (value, expiry) = source.engine.stored(0, key.as_bytes()).unwrap();
+        let (value, expiry) = source.engine.resident(0, key.as_bytes()).unwrap();
         assert!(rebuild::is_suitable(key.as_bytes(), value), "seed {seed}");
         let (mut next, codec) = (Some(0), DumpCodec::default());
         while let Some(from) = next {
@@ -29,7 +29,7 @@ fn short_steps_rebuild_an_equal_collection() {
             assert!(applied.is_ok(), "seed {seed}: {applied:?}");
             // The target may save and restart between any two steps.
             if rng.below(4) == 0 {
-                let (partial, _) = target.engine.stored(0, key.as_bytes()).unwrap();
+                let (partial, _) = target.engine.resident(0, key.as_bytes()).unwrap();
                 assert!(codec.decode(&codec.encode(partial)).is_ok(), "seed {seed}");
             }
         }

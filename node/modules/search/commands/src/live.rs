@@ -4,11 +4,12 @@
 //! Work is measured in estimated microseconds, because the engine has no clock.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use holdfast_engine::Engine;
 use holdfast_engine::derived::{MemoryGauge, WalkCursor};
+use holdfast_engine::tier::Stored;
+use holdfast_engine::{Engine, Type};
 use holdfast_index::{
     Algorithm, DocId, Document, GraphLoader, Index, Kind, Rejected, Schema, Value,
 };
@@ -30,6 +31,8 @@ const OVERFLOW_KEYS: usize = 1 << 20;
 const OVERFLOW_BYTES: usize = 256 << 20;
 /// The memory of a queued key, excluding its name.
 const QUEUED_KEY_BYTES: usize = 96;
+/// Indexing pauses while this many documents are being fetched from the disk.
+const COLD_MAX: usize = 128;
 
 const KEY_US: usize = 2;
 const VALUE_BYTES_PER_US: usize = 16;
@@ -93,6 +96,8 @@ pub(crate) struct Live {
     pub index: Arc<Index>,
     reader: Reader,
     pending: Pending,
+    /// The documents that cannot be indexed until they have been fetched.
+    pub cold: BTreeSet<Key>,
     pub pace: Pace,
     pub lookup: Lookup,
     expiring: Expiring,
@@ -144,6 +149,7 @@ impl Live {
             dialects: Cell::default(),
             index: Arc::new(Index::new(schema, seed)),
             pending: Pending::default(),
+            cold: BTreeSet::new(),
             pace: Pace::default(),
             lookup: Lookup::Done,
             expiring: Expiring::default(),
@@ -463,7 +469,22 @@ impl Live {
 
     /// Returns whether the index is being built, and the build is not paused.
     fn is_building(&self) -> bool {
-        (self.backfill.is_some() || self.index.is_restoring()) && !self.lacks_memory()
+        (self.backfill.is_some() || self.index.is_restoring() || !self.cold.is_empty())
+            && !self.lacks_memory()
+    }
+
+    /// Returns whether values of this type can be documents.
+    pub fn reads(&self, ty: Type) -> bool {
+        ty == match self.index.schema().on {
+            holdfast_index::Source::Hash => Type::Hash,
+            holdfast_index::Source::Json => Type::Boxed(holdfast_json::rdb::NAME),
+        }
+    }
+
+    /// Returns whether indexing cannot continue until cold documents have been fetched.
+    pub fn awaits_values(&self) -> bool {
+        self.cold.len() >= COLD_MAX
+            || !self.cold.is_empty() && self.backfill.is_none() && self.pending.len() == 0
     }
 
     /// Returns whether the backlog is too large even for a query that cannot wait.
@@ -490,6 +511,7 @@ impl Live {
     pub fn needs_steps(&mut self, now_ms: u64) -> bool {
         self.is_frozen()
             || self.lacks_memory()
+            || !self.cold.is_empty()
             || self.is_expiring()
             || self.mass_expiry_ms().is_some_and(|it| it < now_ms)
             || self.repair(&mut 0)
@@ -523,6 +545,10 @@ impl Live {
             return false;
         }
         self.resume();
+        let fetched = self
+            .cold
+            .extract_if(.., |key| engine.cold_key(self.db, key).is_none());
+        fetched.for_each(|key| _ = self.pending.push(&key));
         loop {
             self.backfill
                 .take_if(|it| it.next.is_none() && it.batch.is_empty());
@@ -532,7 +558,7 @@ impl Live {
                     return true;
                 }
             }
-            if *budget_us == 0 {
+            if *budget_us == 0 || self.awaits_values() {
                 return false;
             }
             *budget_us = budget_us.saturating_sub(self.work(engine, now_ms));
@@ -577,7 +603,7 @@ impl Live {
         let before = *walked;
         let has_options = |key: &[u8]| {
             let source = engine
-                .stored(self.db, key)
+                .resident(self.db, key)
                 .and_then(|it| Source::of(it.0, 0));
             let is_large = |it| self.reader.check_room(it, self.memory.room()).is_err();
             self.index.find(key).is_some()
@@ -598,7 +624,18 @@ impl Live {
         self.shortage.remove(key);
         let is_spared = self.lifetime.as_ref().is_some_and(|it| it.spares(key));
         let stored = engine.stored(self.db, key).filter(|_| !is_spared);
-        let source = stored.and_then(|(value, _)| Source::of(value, now_ms));
+        if let Some((Stored::Cold(cold), _)) = &stored
+            && self.reads(cold.ty())
+        {
+            // Allow for the decoded value, and for the others that are being fetched.
+            let needed = (self.cold.len() + 4) * cold.len as usize;
+            match needed <= self.room() {
+                true => _ = self.cold.insert(key.clone()),
+                false => self.postpone(key, 4 * cold.len as usize),
+            }
+            return KEY_US;
+        }
+        let source = stored.and_then(|(value, _)| Source::of(value.resident()?, now_ms));
         // A hash whose fields have all expired is about to be deleted.
         let source =
             source.filter(|it| !matches!(it, Source::Hash(it) if it.iter().next().is_none()));

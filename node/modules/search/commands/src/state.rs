@@ -3,7 +3,7 @@
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::derived::{Cache, Derived, Request};
 use holdfast_engine::task::Tasks;
-use holdfast_engine::{CommandSpec, Engine};
+use holdfast_engine::{CommandSpec, Engine, Type};
 use holdfast_heap::{Mover, Relocate};
 use holdfast_index::Scratch;
 
@@ -132,7 +132,7 @@ impl Derived for State {
             // query does that, because it must delete the fields before it omits them from its
             // results.
             let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
-            live.is_frozen() || live.advance(engine, at_ms, &mut budget_us)
+            live.is_frozen() || live.advance(engine, at_ms, &mut budget_us) || live.awaits_values()
         });
         let short = self
             .indexes
@@ -264,6 +264,16 @@ impl Derived for State {
     fn key_bytes(&self, db: u16, key: &[u8]) -> usize {
         let covering = self.indexes.covering(db, key);
         covering.map(|it| it.memory_of(key)).sum()
+    }
+
+    fn keeps_resident(&self, db: u16, key: &[u8], ty: Type) -> bool {
+        self.indexes.covering(db, key).any(|it| it.reads(ty))
+    }
+
+    fn each_awaited(&self, each: &mut dyn FnMut(u16, &[u8])) {
+        for Built { live, .. } in self.indexes.roster.active() {
+            live.cold.iter().for_each(|key| each(live.db, key));
+        }
     }
 
     fn successor(&self) -> Box<dyn Derived> {

@@ -22,6 +22,8 @@ use crate::state::State;
 /// Work budget for a query that cannot wait for an index to catch up. If the budget runs out, the
 /// query fails.
 const CATCH_UP_US: usize = 20_000;
+/// Estimated time of a blocking read of a cold document.
+const READ_US: usize = 100;
 /// Maximum number of expired keys that one query deletes, and of expired fields per hash.
 const EXPIRED_MAX: usize = 1000;
 
@@ -223,14 +225,23 @@ pub(crate) fn live<'a>(
 
 /// Indexes the pending keys, with a work limit if the index is far behind. Returns whether the
 /// index is up to date.
-fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
+fn catch_up(live: &mut Live, engine: &mut Engine, call: &Call<'_>) -> Result<bool, CmdError> {
     live.retry();
     // A replica must not fail a command that its primary executed, so it has no work limit.
     let mut budget_us = match live.is_behind(call.now_ms) && call.mode != Mode::Apply {
         true => CATCH_UP_US,
         false => usize::MAX,
     };
-    live.advance(engine, call.now_ms, &mut budget_us)
+    while !live.advance(engine, call.now_ms, &mut budget_us) {
+        if budget_us == 0 || !live.awaits_values() {
+            return Ok(false);
+        }
+        for key in live.cold.iter().take(budget_us.div_ceil(READ_US)) {
+            engine.require(live.db, key)?;
+        }
+        budget_us = budget_us.saturating_sub(live.cold.len() * READ_US);
+    }
+    Ok(true)
 }
 
 /// Returns the name of the index with this name or alias.
@@ -270,7 +281,7 @@ pub(crate) fn prepare(
     for key in live.due(now_ms).filter(|_| deletes) {
         engine.expire_fields_of(db, key, None, (now_ms, EXPIRED_MAX), call.fx);
     }
-    if !catch_up(live, engine, call) {
+    if !catch_up(live, engine, call)? {
         let percent = (live.progress(engine, now_ms) * 100.0).floor();
         let text = format!("TRYAGAIN The index is being built: {percent}% done");
         return Err(CmdError::text(text));

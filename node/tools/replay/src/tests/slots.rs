@@ -36,7 +36,7 @@ fn send(
     source: &Primary,
     target: &mut Primary,
 ) -> Option<migrated::Fingerprint> {
-    let (value, expiry) = source.node.engine.stored(0, key.as_bytes())?;
+    let (value, expiry) = source.node.engine.resident(0, key.as_bytes())?;
     let (payload, at) = (
         DumpCodec::default().encode(value),
         expiry.unwrap_or(0).to_string(),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 fn text(entry: &Entry) -> Vec<u8> {
     entry
         .as_str()
+        .unwrap()
         .map(|s| s.text().to_vec())
         .unwrap_or_default()
 }
@@ -29,12 +30,12 @@ fn strings_grow_shrink_and_change_kind() {
         assert_eq!(e.key(), b"key");
     }
     e.set_int(-5, slabs);
-    assert_eq!(e.as_str(), Some(StrRef::Int(-5)));
+    assert_eq!(e.as_str().unwrap(), Some(StrRef::Int(-5)));
     e.str_mut(4, slabs)[2..].copy_from_slice(b"xy");
     assert_eq!((&text(&e)[..], e.encoding()), (&b"-5xy"[..], "raw"));
     assert_eq!(e.str_mut(6, slabs), b"-5xy\0\0");
     e.set_value(Value::List(ListValue::default()), slabs);
-    assert!(matches!(e.value(), ValueRef::List(_)));
+    assert!(matches!(e.value().unwrap(), ValueRef::List(_)));
     e.set_value(Value::Hash(HashValue::default()), slabs);
     e.set_str(b"again", slabs);
     assert_eq!(text(&e), b"again");
@@ -135,7 +136,7 @@ fn random_changes_preserve_other_fields() {
                     for value in values {
                         let ty = value.ty();
                         e.set_value(value, slabs);
-                        assert_eq!((e.value().ty(), e.expire_at_ms()), (ty, at));
+                        assert_eq!((e.value().unwrap().ty(), e.expire_at_ms()), (ty, at));
                         assert!(e.take_owned().is_some());
                     }
                     model = vec![0; len % 40];
@@ -152,6 +153,7 @@ fn random_changes_preserve_other_fields() {
                 let held = shared.iter().filter(|(t, _)| Arc::ptr_eq(t, text)).count();
                 let own = e
                     .as_str()
+                    .unwrap()
                     .is_some_and(|s| s.text().as_ptr() == text.as_ptr());
                 assert_eq!(Arc::strong_count(text), held + usize::from(own), "{i}");
             }

@@ -5,7 +5,7 @@ use std::mem::ManuallyDrop;
 use std::ptr;
 use std::sync::Arc;
 
-use super::{Entry, HEADER, Kind, LENGTHS, NEVER, STR_BYTES_MAX};
+use super::{Cold, Entry, HEADER, Kind, LENGTHS, NEVER, STR_BYTES_MAX};
 use crate::boxed_value::BoxedValue;
 use crate::keyspace::slabs::{self, PIECE_MAX, Slabs, piece_bytes};
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue, listpack};
@@ -134,7 +134,7 @@ impl Shared {
 const GONE: &str = "an entry whose set was removed";
 
 /// Returns the kind of an entry that takes ownership of `value`.
-fn owned_kind(value: &Value) -> Kind {
+pub(super) fn owned_kind(value: &Value) -> Kind {
     match value {
         Value::Str(_) => Kind::Heap,
         Value::List(_) => Kind::List,
@@ -247,7 +247,8 @@ impl Entry {
             _ => {}
         }
         let pack = |pack: &listpack::Listpack| pack.as_bytes().as_ptr();
-        slabs::prefetch(match self.value() {
+        let Ok(value) = self.value() else { return };
+        slabs::prefetch(match value {
             ValueRef::Str(StrRef::Bytes(bytes)) => {
                 slabs::prefetch_lines(&bytes[..bytes.len().min(PREFETCH_BYTES_MAX)]);
                 // An append writes here.
@@ -269,12 +270,12 @@ impl Entry {
     }
 
     #[inline]
-    pub fn value(&self) -> ValueRef<'_> {
+    pub fn value(&self) -> Result<ValueRef<'_>, Cold> {
         let (base, shape) = self.base_and_shape();
         // SAFETY: the kind determines the payload type.
         unsafe {
             let payload = base.add(shape.payload_offset());
-            match shape.kind {
+            Ok(match shape.kind {
                 Kind::Str | Kind::Raw => {
                     let bytes = std::slice::from_raw_parts(payload, shape.str_len);
                     ValueRef::Str(StrRef::Bytes(bytes))
@@ -301,8 +302,9 @@ impl Entry {
                     let value = payload.cast::<*mut dyn BoxedValue>().read_unaligned();
                     ValueRef::Boxed(&*value)
                 }
+                Kind::Cold => return Err(Cold),
                 Kind::Gone => unreachable!("{GONE}"),
-            }
+            })
         }
     }
 
@@ -310,21 +312,24 @@ impl Entry {
     pub fn encoding(&self) -> &'static str {
         match self.kind() {
             Kind::Raw | Kind::Heap | Kind::Shared => "raw",
-            _ => self.value().encoding(),
+            _ => match self.value() {
+                Ok(value) => value.encoding(),
+                Err(Cold) => self.cold_location().summary.encoding(),
+            },
         }
     }
 
     /// Returns the value for in-place modification.
-    pub fn value_mut(&mut self) -> ValueMut<'_> {
+    pub fn value_mut(&mut self) -> Result<ValueMut<'_>, Cold> {
         let kind = self.kind();
         if kind.is_string() {
-            return ValueMut::Str;
+            return Ok(ValueMut::Str);
         }
         let payload = self.payload();
         // SAFETY: the kind determines the payload type, `self` is borrowed exclusively, and values
         // stored in the payload have alignment 1.
         unsafe {
-            match kind {
+            Ok(match kind {
                 Kind::Str | Kind::Raw | Kind::Int | Kind::Heap | Kind::Shared => ValueMut::Str,
                 Kind::List => ValueMut::List(&mut *payload.cast()),
                 Kind::Set => ValueMut::Set(&mut *payload.cast()),
@@ -338,25 +343,26 @@ impl Entry {
                     let value = payload.cast::<*mut dyn BoxedValue>().read_unaligned();
                     ValueMut::Boxed(&mut *value)
                 }
+                Kind::Cold => return Err(Cold),
                 Kind::Gone => unreachable!("{GONE}"),
-            }
+            })
         }
     }
 
     /// Returns the value if it is a string.
     #[inline]
-    pub fn as_str(&self) -> Option<StrRef<'_>> {
-        match self.value() {
+    pub fn as_str(&self) -> Result<Option<StrRef<'_>>, Cold> {
+        Ok(match self.value()? {
             ValueRef::Str(s) => Some(s),
             _ => None,
-        }
+        })
     }
 
     /// Returns a shared handle to the string for a zero-copy reply, if the string is heap-allocated
     /// and at least `bytes_min` bytes long.
     pub fn share(&mut self, bytes_min: usize) -> Option<Arc<Vec<u8>>> {
         let kind = self.kind();
-        if kind != Kind::Heap && kind != Kind::Shared || self.as_str()?.len() < bytes_min {
+        if kind != Kind::Heap && kind != Kind::Shared || self.as_str().ok()??.len() < bytes_min {
             return None;
         }
         let payload = self.payload();
@@ -406,7 +412,7 @@ impl Entry {
         // the value is not reclaimed twice.
         unsafe {
             let value = match shape.kind {
-                Kind::Str | Kind::Raw | Kind::Int | Kind::Gone => return None,
+                Kind::Str | Kind::Raw | Kind::Int | Kind::Gone | Kind::Cold => return None,
                 Kind::Shared => {
                     // Copy the string if replies still reference it.
                     let text = Arc::unwrap_or_clone(self.take_shared());
@@ -471,12 +477,12 @@ impl Entry {
         self.kind().is_pointing()
     }
 
-    /// Frees the entry and returns its value.
+    /// Frees the entry and returns its value, which must be resident.
     pub fn into_value(mut self, slabs: &mut Slabs) -> Value {
         let value = match self.take_owned() {
             Some(value) => value,
             None => match self.value() {
-                ValueRef::Str(text) => Value::Str(text.to_value()),
+                Ok(ValueRef::Str(text)) => Value::Str(text.to_value()),
                 _ => unreachable!("a value that is neither a pointer nor a string"),
             },
         };
@@ -489,7 +495,7 @@ impl Entry {
     #[inline]
     pub fn take_if_large(&mut self) -> Option<Value> {
         let large = match self.kind() {
-            Kind::Str | Kind::Raw | Kind::Int | Kind::Gone => false,
+            Kind::Str | Kind::Raw | Kind::Int | Kind::Gone | Kind::Cold => false,
             // SAFETY: the kind is `Heap`, so the payload is a `Heap`.
             Kind::Heap => unsafe { self.read_payload::<Heap>().cap as usize > FREE_BYTES_AT_ONCE },
             // A string that replies still reference would not be freed here.
@@ -501,7 +507,7 @@ impl Entry {
                 text.capacity() > FREE_BYTES_AT_ONCE && Arc::strong_count(&text) == 1
             },
             Kind::List | Kind::Set | Kind::Zset | Kind::Hash | Kind::Stream | Kind::Boxed => {
-                self.value().elements() > FREE_AT_ONCE
+                self.value().is_ok_and(|it| it.elements() > FREE_AT_ONCE)
             }
         };
         if large { self.take_owned() } else { None }
@@ -564,7 +570,7 @@ impl Entry {
 
     /// Stores `text` as a heap string. Anything that the payload owned must already have been moved
     /// out.
-    fn put_heap(&mut self, text: Vec<u8>, slabs: &mut Slabs) {
+    pub(super) fn put_heap(&mut self, text: Vec<u8>, slabs: &mut Slabs) {
         if self.kind() != Kind::Heap {
             self.reshape_payload(slabs, Kind::Heap, 0, 0);
         }
@@ -578,10 +584,15 @@ impl Entry {
     pub fn str_mut(&mut self, len: usize, slabs: &mut Slabs) -> &mut [u8] {
         assert!(len <= STR_BYTES_MAX, "a string of {len} bytes");
         if self.kind() == Kind::Int {
-            let digits = self.as_str().map(|s| s.text().to_vec()).unwrap_or_default();
+            let digits = self
+                .as_str()
+                .ok()
+                .flatten()
+                .map(|s| s.text().to_vec())
+                .unwrap_or_default();
             self.set_str(&digits, slabs);
         }
-        if !self.kind().is_pointing() {
+        if self.kind().is_inline() {
             let shape = self.shape();
             let (old, new) = (shape.str_len, shape.str_len.max(len));
             if new == old || shape.payload_offset() + new <= INLINE_RAW_MAX {
@@ -667,7 +678,7 @@ impl Entry {
     }
 
     /// Moves `value` into the payload. The entry's kind must be the [`owned_kind`] of `value`.
-    fn write_owned(&mut self, value: Value) {
+    pub(super) fn write_owned(&mut self, value: Value) {
         match value {
             Value::List(v) => self.write_payload(v),
             Value::Set(v) => self.write_payload(v),

@@ -137,7 +137,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("Document already exists"));
     }
     if let Some(condition) = request.condition.filter(|_| exists) {
-        let source = engine.stored(call.db, key);
+        let source = engine.resident(call.db, key);
         let source = source.and_then(|(value, _)| Source::of(value, call.now_ms));
         let room = match call.mode == Mode::Apply {
             true => usize::MAX,

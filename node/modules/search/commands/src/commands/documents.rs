@@ -85,6 +85,7 @@ pub(crate) const COMMANDS: &[Command] = &SEARCH.commands([
         .docs("1.0.0", "O(N)")
         .summary("Reads hashes that are in an index."),
     Row::write("ft.del", -3, del)
+        .flags("no_value")
         .keys(&[key_at(2, "RM delete")])
         .args("index key:key [DD]")
         .docs("1.0.0", "O(1)")

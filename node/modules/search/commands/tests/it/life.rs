@@ -178,7 +178,7 @@ fn index_tracks_loaded_hidden_and_slot_flushed_keys() {
     let mut node = Node::new(true, 1);
     node.run(HASHES);
     fill(&mut node, 100);
-    let Some((ValueRef::Hash(hash), _)) = node.engine.stored(0, b"d:0") else {
+    let Some((ValueRef::Hash(hash), _)) = node.engine.resident(0, b"d:0") else {
         panic!("a hash");
     };
     let value = Value::Hash(hash.clone());

@@ -338,7 +338,7 @@ fn suggestions_are_saved_in_redisearch_format() {
         }
         items.0
     };
-    let items = save(node.engine.stored(0, b"s").expect("the key").0);
+    let items = save(node.engine.resident(0, b"s").expect("the key").0);
     let string = |bytes: &'static [u8]| Item::String(bytes.into());
     let first = [
         Item::Integer(300),

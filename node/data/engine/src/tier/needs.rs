@@ -1,0 +1,182 @@
+//! Finds the cold values that a command reads, and reads those that its caller has not fetched.
+
+use super::{ColdKey, IdMap, Pin, ReadFailure, UNREADABLE};
+use crate::apply::each_effect;
+use crate::call::{Call, CmdError, Mode};
+use crate::engine::{Engine, is_live};
+use crate::spec::{CommandSpec, Flags, Key};
+
+/// Returns whether a command may read the values of its keys.
+#[inline]
+fn reads_values(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
+    if spec.flags.has(Flags::VALUE_ON_REQUEST) {
+        return crate::commands::strings::set_reads_value(argv);
+    }
+    !spec.flags.has_any(Flags::NO_VALUE.and(Flags::WATCHES))
+}
+
+/// Calls `each` with the keys that a command names.
+#[inline]
+fn each_key<'a>(spec: &CommandSpec, argv: &[&'a [u8]], mut each: impl FnMut(&'a [u8])) {
+    let mut found = |at: usize, flags: Key| {
+        if let Some(key) = argv.get(at).filter(|_| !flags.has(Key::NOT_KEY)) {
+            each(key);
+        }
+    };
+    if let Some(at) = spec.only_key() {
+        found(at, spec.keys[0].flags);
+    } else if spec.arity_ok(argv.len()) && spec.each_key(argv, &mut found).is_err() {
+        // A malformed command may read a key before it notices its error.
+        (1..argv.len()).for_each(|at| found(at, Key::NONE));
+    }
+}
+
+/// Removes the duplicates from `keys[start..]`, and returns the size of the remaining records.
+fn deduplicate(keys: &mut Vec<ColdKey>, start: usize) -> u64 {
+    if keys.len() > start + 1 {
+        let mut seen = IdMap::default();
+        let is_known = |it: &mut ColdKey| {
+            seen.insert((it.cold.segment.id(), it.cold.offset), ())
+                .is_some()
+        };
+        keys.extract_if(start.., is_known).for_each(drop);
+    }
+    keys[start..].iter().map(|it| u64::from(it.cold.len)).sum()
+}
+
+impl Engine {
+    /// Returns the key if its value is cold, even if it has expired.
+    pub fn cold_key(&self, db: u16, key: &[u8]) -> Option<ColdKey> {
+        let entry = self.entry(db, key).filter(|it| it.is_cold())?;
+        Some(self.slabs.segments.cold_key(db, entry))
+    }
+
+    /// Appends the cold keys that a command reads, and returns the total size of their records.
+    pub fn cold_needs(
+        &self,
+        spec: &CommandSpec,
+        argv: &[&[u8]],
+        db: u16,
+        now_ms: u64,
+        mode: Mode,
+        out: &mut Vec<ColdKey>,
+    ) -> u64 {
+        let start = out.len();
+        if self.has_cold() && reads_values(spec, argv) {
+            each_key(spec, argv, |key| {
+                if let Some(entry) = self.entry(db, key).filter(|it| it.is_cold())
+                    && (entry.expire_at_ms() >= now_ms || !mode.honors_expiry())
+                {
+                    out.push(self.slabs.segments.cold_key(db, entry));
+                }
+            });
+        }
+        deduplicate(out, start)
+    }
+
+    /// Like [`cold_needs`](Self::cold_needs), for effects that start in `db`, which is updated.
+    /// Also pins all keys that they read.
+    pub fn cold_needs_of_effects(
+        &mut self,
+        effects: &[u8],
+        db: &mut u16,
+        pin: Option<&Pin>,
+        out: &mut Vec<ColdKey>,
+    ) -> u64 {
+        let start = out.len();
+        each_effect(effects, db, |db, spec, argv| {
+            self.cold_needs(spec, argv, db, 0, Mode::Apply, out);
+            if let Some(pin) = pin {
+                self.pin_command(pin, spec, argv);
+            }
+        });
+        deduplicate(out, start)
+    }
+
+    /// Returns the cold keys that derived state waits for.
+    pub fn derived_cold_needs(&self) -> Vec<ColdKey> {
+        let mut keys = Vec::new();
+        let mut each = |db, key: &[u8]| keys.extend(self.cold_key(db, key));
+        self.feed.derived.each_awaited(&mut each);
+        deduplicate(&mut keys, 0);
+        keys
+    }
+
+    /// Pins all keys whose values a command reads.
+    pub fn pin_command(&mut self, pin: &Pin, spec: &CommandSpec, argv: &[&[u8]]) {
+        if reads_values(spec, argv) {
+            each_key(spec, argv, |key| self.pin(pin, key));
+        }
+    }
+
+    /// Makes a key's value resident, blocking the thread if it is cold.
+    ///
+    /// # Errors
+    ///
+    /// Fails without any change if the value cannot be read.
+    pub fn load_cold(&mut self, db: u16, key: &[u8]) -> Result<(), ReadFailure> {
+        if let Some(key) = self.cold_key(db, key) {
+            self.install(&key, key.read(&self.config.limits)?);
+        }
+        Ok(())
+    }
+
+    /// Like [`load_cold`](Self::load_cold), for a command that has not changed anything yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns the command's reply, and keeps the cause for [`Engine::take_read_failure`].
+    #[cold]
+    pub fn require(&mut self, db: u16, key: &[u8]) -> Result<(), CmdError> {
+        self.load_cold(db, key).map_err(|failure| {
+            self.tier.failure = Some(failure);
+            CmdError::Static(UNREADABLE)
+        })
+    }
+
+    /// Like [`require`](Self::require), for a command that reads any number of keys in turn. Frees
+    /// the value that the previous call has read.
+    #[inline]
+    pub(crate) fn require_briefly(&mut self, call: &Call<'_>, key: &[u8]) -> Result<(), CmdError> {
+        if !self.has_cold() || self.peek_value(call, key).is_ok() {
+            return Ok(());
+        }
+        if let Some((db, key)) = self.tier.borrowed.replace((call.db, key.into())) {
+            self.cool_key(db, &key);
+        }
+        self.require(call.db, key)
+    }
+
+    /// Returns the cause of the latest [`UNREADABLE`] reply since the last call.
+    pub fn take_read_failure(&mut self) -> Option<ReadFailure> {
+        self.tier.failure.take()
+    }
+
+    /// Makes the values that a command reads resident, and marks them as used.
+    #[inline(never)]
+    pub(crate) fn prepare_values(
+        &mut self,
+        spec: &CommandSpec,
+        call: &Call<'_>,
+    ) -> Result<(), CmdError> {
+        if self.tier.is_eager() {
+            each_key(spec, call.argv, |key| self.tier.touch(key));
+        }
+        let mut result = Ok(());
+        if reads_values(spec, call.argv) {
+            self.tier.borrowed = None;
+            each_key(spec, call.argv, |key| {
+                let place = self.place(call, key);
+                let db = self.dbs.get_mut(usize::from(call.db));
+                let Some(entry) = db.and_then(|db| db.find_mut(place, key)) else {
+                    return;
+                };
+                entry.mark_used();
+                if entry.is_cold() && is_live(entry, call) && result.is_ok() {
+                    result = self.require(call.db, key);
+                }
+            });
+        }
+        result
+    }
+}
