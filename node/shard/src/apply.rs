@@ -70,6 +70,7 @@ pub fn apply(
         index: entry.index,
         error: error.to_string(),
     };
+    state.may_lose_keys = true;
     Ok(match replica.on_committed(entry)? {
         Step::Nothing => Effect::Nothing,
         Step::Mine(upto) => Effect::Mine(upto),

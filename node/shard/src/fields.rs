@@ -21,6 +21,8 @@ pub const AUX_EMPTIED: &str = "holdfast-emptied-slots";
 /// The auxiliary field with the sender's total number of keys, in a file that holds only the keys
 /// that another member requested.
 pub const AUX_KEY_COUNT: &str = "holdfast-key-count";
+/// In such a file, the name of a key whose cold value the sender cannot read. It can be repeated.
+pub const AUX_UNREADABLE: &str = "holdfast-unreadable";
 
 /// The auxiliary field with the [settings](crate::settings), in hexadecimal.
 pub const AUX_SETTINGS: &str = "holdfast-settings";

@@ -354,6 +354,21 @@ impl Replica {
         self.units.content(unit)?.key_chunk()
     }
 
+    /// Returns the effects that `entry` will probably apply, without large arguments. Returns `None`
+    /// for the end of a unit unless it `is_next`, because parts may still be missing.
+    pub fn preview(&self, entry: &Committed, is_next: bool) -> Option<Bytes> {
+        let payload = entry.payload.clone();
+        let decoded = payload.and_then(|it| Entry::decode(it, self.knows).ok());
+        match decoded.map(|it| it.body) {
+            Some(Body::Effects(effects)) => Some(effects),
+            Some(Body::Unit { unit, pieces }) => {
+                let content = self.units.content(unit).filter(|_| is_next)?;
+                Some(content.preview(&pieces)?.into_text().into())
+            }
+            _ => Some(Bytes::new()),
+        }
+    }
+
     /// Returns the size of this node's pending entries, as `(total, unit parts only)`.
     pub fn pending_bytes(&self) -> (u64, u64) {
         (self.pending_bytes, self.pending_part_bytes)

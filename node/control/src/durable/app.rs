@@ -8,21 +8,22 @@ use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
 use super::resync::Resync;
 use super::snapshot::SnapshotStep;
+use super::tiering::Loading;
 use crate::blocking::run_blocking;
 use holdfast_engine::Engine;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,
-    DropOutdatedState, HashWith, InstallState, IsDiskBehind, IsSnapshotUrgent, NewEngine,
-    ReplayEntries, StepShardSnapshot,
+    DropOutdatedState, HashWith, InstallState, IsDiskBehind, IsSnapshotUrgent, NewEngine, NewStore,
+    ReplayEntries, StepShardSnapshot, UseAttachments,
 };
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::disk::{Disk, is_full};
 use holdfast_raft_log::{
-    App, CallHandler, Committed, Group, KeySource, Leadership, RetentionSource, SnapshotInfo,
-    SnapshotTask, SnapshotWriter, StartError, Written,
+    App, Attachments, CallHandler, Committed, Group, KeySource, Leadership, RetentionSource,
+    SnapshotInfo, SnapshotTask, SnapshotWriter, StartError, Written,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -199,7 +200,7 @@ impl Shard {
 
     /// Acquires exclusive access for applying entries or replacing the state, and waits until all
     /// earlier batches have been applied.
-    async fn take_turn(&self) -> io::Result<MutexGuard<'_, PendingApply>> {
+    pub(super) async fn take_turn(&self) -> io::Result<MutexGuard<'_, PendingApply>> {
         let mut turn = self.turn.lock().await;
         // Store a failure until the pending batch is handled. If this task is cancelled before
         // then, the failure remains and prevents later entries from being applied.
@@ -285,7 +286,11 @@ impl Shard {
         if done.is_disk_behind {
             self.wait_for_disk().await?;
         }
-        if done.is_decoding {
+        if done.must_wait {
+            // A full disk can hold an entry indefinitely.
+            if self.group.get().is_some_and(Group::is_stopping) {
+                return Err(io::Error::other("the log has stopped"));
+            }
             tokio::time::sleep(SETTLE_POLL).await;
         }
         let mut rest = done.rest;
@@ -381,8 +386,9 @@ impl Shard {
 
     pub(super) async fn load(&self, info: &SnapshotInfo) -> io::Result<(Engine, Replica)> {
         let (engine, now_ms) = (self.empty_engine().await?, (self.now_ms)());
+        let target = Loading::new(engine, self.run_now(NewStore).await?);
         let (disk, me, shard) = (&*self.disk, self.me, self.shard);
-        load::load(disk, info, me, shard, self.knows, engine, now_ms).await
+        load::load(disk, info, me, shard, self.knows, target, now_ms).await
     }
 
     pub(super) async fn install(&self, engine: Engine, replica: Replica) -> io::Result<()> {
@@ -418,7 +424,8 @@ impl Shard {
                     }
                 }
                 SnapshotStep::Waits => tokio::time::sleep(SETTLE_POLL).await,
-                SnapshotStep::Done(bytes, last) => {
+                SnapshotStep::Done(bytes, last, segments) => {
+                    file.attach(segments);
                     file.append(bytes.into()).await?;
                     return file.finish(last).await;
                 }
@@ -453,12 +460,26 @@ pub struct ShardApp {
     shard: Shard,
     /// The log's directory. Taken once this node has adopted the shard's hash secret.
     dir: Option<PathBuf>,
+    /// The directory for segments, until the executor has it.
+    attachments: Option<Attachments>,
 }
 
 impl ShardApp {
     pub fn new(shard: Shard, dir: PathBuf) -> ShardApp {
         let dir = Some(dir);
-        ShardApp { shard, dir }
+        ShardApp {
+            shard,
+            dir,
+            attachments: None,
+        }
+    }
+
+    /// Prepares the executor for the first data.
+    async fn prepare(&mut self) -> io::Result<()> {
+        if let Some(directory) = self.attachments.take() {
+            self.shard.run(|it| UseAttachments(it, directory)).await?;
+        }
+        self.adopt_hash_secret().await
     }
 
     /// Adopts the shard's hash secret, so that this node hashes keys like the other members. A
@@ -487,7 +508,7 @@ impl ShardApp {
 
     /// Hands entries to the executor. Until the log `is_loaded`, they are replayed in slices.
     async fn deliver(&mut self, mut entries: Vec<Committed>, is_loaded: bool) -> io::Result<()> {
-        self.adopt_hash_secret().await?;
+        self.prepare().await?;
         if self.shard.are_of_others(&entries) {
             entries = match self.shard.pending_batch.join(entries) {
                 Ok(()) => return Ok(()),
@@ -527,7 +548,7 @@ impl App for ShardApp {
     }
 
     async fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> io::Result<()> {
-        self.adopt_hash_secret().await?;
+        self.prepare().await?;
         let _turn = self.shard.take_turn().await?;
         let empty = Box::new(self.shard.empty_engine().await?);
         free(self.shard.run(|it| DropOutdatedState(it, empty)).await?).await?;
@@ -537,6 +558,10 @@ impl App for ShardApp {
             snapshot.len, snapshot.last.index
         );
         self.shard.install(engine, replica).await
+    }
+
+    fn use_attachments(&mut self, attachments: Attachments) {
+        self.attachments = Some(attachments);
     }
 
     fn key_source(&self) -> Option<KeySource> {

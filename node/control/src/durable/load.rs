@@ -6,6 +6,7 @@
 
 mod decode;
 
+use super::tiering::Loading;
 use decode::{Decoder, Part};
 use holdfast_engine::{Engine, LoadBatch, LoadMode};
 use holdfast_executor::journal::JournalPos;
@@ -54,7 +55,7 @@ async fn open(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
     }
 }
 
-/// Loads a snapshot into the empty `engine`. `knows` is the highest log format level that this node
+/// Loads a snapshot into the empty `target`. `knows` is the highest log format level that this node
 /// supports. `now_ms` is the Unix time, used to restore the keys' LRU/LFU metadata.
 ///
 /// # Errors
@@ -65,7 +66,7 @@ pub async fn load(
     me: MemberId,
     shard: ShardId,
     knows: Level,
-    engine: Engine,
+    target: Loading,
     now_ms: u64,
 ) -> io::Result<(Engine, Replica)> {
     let file = open(disk, &info.path).await?;
@@ -74,14 +75,15 @@ pub async fn load(
     let decoder = Decoder {
         file,
         info: info.clone(),
-        limits: engine.limits(),
-        placer: engine.placer(),
+        open_segment: target.store.as_ref().map(|it| it.opener()),
+        limits: target.engine.limits(),
+        placer: target.engine.placer(),
         parts,
         emptied,
     };
     let info = info.clone();
     let queues = (decoded, give_back);
-    let inserting = async move { insert(queues, &info, me, shard, knows, engine, now_ms).await };
+    let inserting = async move { insert(queues, &info, me, shard, knows, target, now_ms).await };
     let ((), loaded) = tokio::join!(
         on_thread("snapshot-decode", decoder.run()),
         on_thread("snapshot-insert", Box::pin(inserting)),
@@ -96,7 +98,7 @@ async fn insert(
     me: MemberId,
     shard: ShardId,
     knows: Level,
-    mut engine: Engine,
+    mut target: Loading,
     now_ms: u64,
 ) -> io::Result<(Engine, Replica)> {
     // Only the log deletes expired keys, so that all members have the same data.
@@ -114,7 +116,8 @@ async fn insert(
     let offset = loop {
         let stopped = || io::Error::other("the snapshot's decoder has stopped");
         let mut part = parts.recv().await.ok_or_else(stopped)??;
-        let offset = part.offset;
+        target.make_room().await;
+        let (engine, offset) = (&mut target.engine, part.offset);
         // This creates missing databases, since the snapshot's writer may be configured with more.
         let loaded = engine.load(&mut part.keys, mode);
         loaded.map_err(|_| corrupt(info, offset, "database out of range"))?;
@@ -163,9 +166,10 @@ async fn insert(
             _ => {}
         }
     };
-    while engine.load_settle() {
+    while target.engine.load_settle() {
         tokio::task::yield_now().await;
     }
+    let mut engine = target.finish().await;
     let position = position.ok_or_else(|| corrupt(info, offset, "missing log position"))?;
     let slots = slots.ok_or_else(|| corrupt(info, offset, "missing shard slots"))?;
     if slots.shard() != shard {

@@ -4,6 +4,8 @@
 //! - [`load`]: loads a snapshot file into a fresh engine.
 //! - `rollback`: removes uncommitted writes from a former primary's memory.
 //! - `patches`: transfers the keys for such a rollback between members.
+//! - `damage`: replaces damaged cold values with such keys.
+//! - [`tiering`]: spills and reads values during a load.
 //! - `comparison`: compares the members' data.
 //! - [`resync`]: replaces a replica's data with the primary's.
 //! - `member_calls`: dispatches other members' requests for these two.
@@ -14,12 +16,14 @@
 pub mod app;
 pub mod changes;
 pub(crate) mod comparison;
+pub(crate) mod damage;
 pub mod feed;
 pub mod load;
 mod member_calls;
 mod patches;
 pub mod resync;
 mod rollback;
+pub mod tiering;
 pub mod waiters;
 
 pub use holdfast_executor::durability::{exec, snapshot};

@@ -27,6 +27,34 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 type Chunks = mpsc::Sender<io::Result<Bytes>>;
 
+/// Returns the other data nodes, starting with the leader.
+pub(super) fn suppliers(group: &Group) -> Vec<MemberStatus> {
+    let status = group.status();
+    let mut peers = status.members;
+    peers.retain(|it| it.node != group.me() && it.member.role == Role::Data);
+    peers.sort_by_key(|it| Some(it.node) != status.leader);
+    peers
+}
+
+/// Fetches a patch from one member, and repeats a failed request until `wait` has passed.
+pub(super) async fn fetch_within(
+    shard: &Shard,
+    group: &Group,
+    peer: &MemberStatus,
+    request: &KeyRequest,
+    wait: Duration,
+) -> io::Result<Patch> {
+    let (reload_time, began) = (wait, Instant::now());
+    let limit = WaitLimit { group, reload_time };
+    loop {
+        match fetch_from(shard, peer, request.clone(), &limit).await {
+            Err(_) if began.elapsed() < wait => {}
+            result => return result,
+        }
+        sleep(POLL).await;
+    }
+}
+
 /// Fetches a patch from any other data node, starting with the leader. `reload_time` is the
 /// estimated duration of the alternative.
 ///
@@ -38,10 +66,7 @@ pub(super) async fn fetch(
     request: &KeyRequest,
     reload_time: Duration,
 ) -> Result<Patch, String> {
-    let status = group.status();
-    let mut peers = status.members;
-    peers.retain(|it| it.node != shard.me && it.member.role == Role::Data);
-    peers.sort_by_key(|it| Some(it.node) != status.leader);
+    let mut peers = suppliers(group);
     let limit = WaitLimit { group, reload_time };
     let began = Instant::now();
     let mut why = "the shard has no other data node".to_owned();
@@ -188,7 +213,7 @@ async fn send(executor: &ExecutorHandle, id: SnapshotId, chunks: &Chunks) -> io:
     while !chunks.is_closed() && last_sent.elapsed() < WAIT_MAX {
         let (mut bytes, is_last) = match executor.run(StepPatch(id)).await.map_err(gone)? {
             SnapshotStep::Bytes(bytes) => (Bytes::from(bytes), false),
-            SnapshotStep::Done(bytes, _) => (Bytes::from(bytes), true),
+            SnapshotStep::Done(bytes, ..) => (Bytes::from(bytes), true),
             SnapshotStep::Waits => {
                 sleep(SETTLE_POLL).await;
                 continue;

@@ -6,11 +6,11 @@
 
 use super::app::{APPLY_BYTES, Shard, free};
 use super::patches;
-use crate::blocking::run_blocking;
-use holdfast_engine::{ApplyState, Engine};
+use super::tiering::Loading;
+use holdfast_engine::ApplyState;
 use holdfast_executor::durability::repair::RepairStep;
-use holdfast_executor::requests::{AdvanceRepair, DropState};
-use holdfast_raft_log::{Committed, Group, ReadError};
+use holdfast_executor::requests::{AdvanceRepair, DropState, NewStore};
+use holdfast_raft_log::{Committed, Group, ReadError, on_thread};
 use holdfast_shard::apply::{Effect, apply};
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::ShardSlots;
@@ -59,7 +59,7 @@ impl Shard {
         free(Some(self.run(|group| DropState(group, empty)).await?)).await?;
         'snapshot: loop {
             let snapshot = group.latest_snapshot();
-            let (mut engine, mut replica) = match &snapshot {
+            let (engine, mut replica) = match &snapshot {
                 Some(info) => self.load(info).await?,
                 None => (
                     self.empty_engine().await?,
@@ -67,13 +67,14 @@ impl Shard {
                 ),
             };
             replica = replica.skipping(self.skipped.clone()).knowing(self.knows);
+            let mut target = Loading::new(engine, self.run_now(NewStore).await?);
             let mut next = snapshot.map_or(0, |info| info.last.index + 1);
             while next < end {
                 let entries = match group.read_committed(next, end, APPLY_BYTES as u64).await {
                     Ok(entries) => entries,
                     // A newer snapshot has compacted these entries in the meantime.
                     Err(ReadError::Purged { .. }) => {
-                        free(Some(engine)).await?;
+                        free(Some(target.engine)).await?;
                         continue 'snapshot;
                     }
                     Err(e) => return Err(io::Error::other(e.to_string())),
@@ -82,10 +83,10 @@ impl Shard {
                 next = entries.last().ok_or_else(missing)?.index + 1;
                 let now_ms = (self.now_ms)();
                 // A few entries can take seconds, and this thread must keep voting.
-                (engine, replica) =
-                    run_blocking(move || replay(engine, replica, &entries, now_ms)).await?;
+                let replaying = Box::pin(replay(target, replica, entries, now_ms));
+                (target, replica) = on_thread("log-replay", replaying).await?;
             }
-            self.install(engine, replica).await?;
+            self.install(target.finish().await, replica).await?;
             let last = next.saturating_sub(1);
             info!("Reloaded the keyspace up to log entry {last}");
             return Ok(next);
@@ -93,15 +94,20 @@ impl Shard {
     }
 }
 
-fn replay(
-    mut engine: Engine,
+async fn replay(
+    mut target: Loading,
     mut replica: Replica,
-    entries: &[Committed],
+    entries: Vec<Committed>,
     now_ms: u64,
-) -> io::Result<(Engine, Replica)> {
-    for entry in entries {
-        let mut state = ApplyState::default();
-        match apply(&mut engine, &mut replica, entry, now_ms, &mut state) {
+) -> io::Result<(Loading, Replica)> {
+    for entry in &entries {
+        target.make_room().await;
+        let keys = target.needs(&replica, entry);
+        if !keys.is_empty() {
+            target.fetch(keys).await;
+        }
+        let (engine, mut state) = (&mut target.engine, ApplyState::default());
+        match apply(engine, &mut replica, entry, now_ms, &mut state) {
             // Slot records were reported to the control loop when they were first applied.
             Ok(Effect::Nothing | Effect::Record(_)) => {}
             Ok(effect) => return Err(io::Error::other(format!("{effect:?} while reloading"))),
@@ -110,5 +116,5 @@ fn replay(
         // No executor frees this engine's overwritten values yet.
         while engine.free_step(FREE_STEP_ENTRIES) {}
     }
-    Ok((engine, replica))
+    Ok((target, replica))
 }

@@ -5,10 +5,10 @@ use super::id_files;
 use super::witness_records;
 use crate::durable::app::{PendingBatch, Shard, ShardApp};
 use crate::durable::changes::News;
-use crate::durable::comparison;
 use crate::durable::feed::Readers;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::resync::Resync;
+use crate::durable::{comparison, damage};
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     Banish, EndLogRead, EndScriptOfOtherLeadership, EndScriptOfReplica, EnterShard, NoteFailedLog,
@@ -128,7 +128,7 @@ pub enum MemberError {
 pub struct Member {
     pub shard: Shard,
     pub group: Group,
-    watchers: [JoinHandle<()>; 8],
+    watchers: [JoinHandle<()>; 9],
 }
 
 /// Inspects a closed log. Returns `None` if it is damaged, or left over from an interrupted start.
@@ -335,6 +335,7 @@ impl Context {
             spawn(watch_rounds(group.clone(), self.executor.clone())),
             spawn(watch_scripts(state.clone(), group.clone())),
             spawn(super::quorum_alarm::watch(group.clone())),
+            spawn(damage::run(state.clone(), group.clone())),
             spawn(comparison::run(state.clone(), group.clone())),
         ];
         Ok(Member {

@@ -30,6 +30,8 @@ pub struct ApplyState {
     pub fx: Effects,
     /// During a [repair](crate::repair), the keys whose effects [`Engine::apply`] skips.
     pub stale: Option<StaleKeys>,
+    /// Whether an effect that needs a damaged value marks its keys as lost, instead of failing.
+    pub may_lose_keys: bool,
     rng: Rng,
     parser: RequestParser,
     reply: Vec<u8>,
@@ -41,6 +43,7 @@ impl Default for ApplyState {
             db: 0,
             fx: Effects::new(),
             stale: None,
+            may_lose_keys: false,
             // Effects are deterministic. If a command draws a random number anyway, the fixed seed
             // gives every node the same result.
             rng: Rng::new(0),
@@ -297,7 +300,9 @@ impl Engine {
         let applied = each_batch(&mut parser, effects, large, |batch| {
             self.prefetch_batch(state.db, batch);
             batch.iter().try_for_each(|argv| match &mut stale {
-                None => self.apply_one(argv, state, now_ms),
+                None => self
+                    .apply_one(argv, state, now_ms)
+                    .or_else(|error| self.apply_despite_damage(error, argv, state, now_ms)),
                 Some(stale) => self.apply_unless_stale(argv, stale, state, now_ms),
             })
         });

@@ -524,6 +524,7 @@ impl Engine {
             return false;
         }
         self.dbs.swap(a_at, b_at);
+        self.tier.damage_epoch += 1;
         self.expiry_resume.swap(a_at, b_at);
         self.snapshots.swap_databases(a, b);
         self.uncommitted.note_bulk_change();

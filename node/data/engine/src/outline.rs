@@ -132,6 +132,11 @@ pub struct Outline {
 }
 
 impl Outline {
+    /// Returns the commands, in which the large arguments are empty.
+    pub fn into_text(self) -> Vec<u8> {
+        self.text
+    }
+
     /// Appends the next segment from a [`Splitter`].
     pub fn push(&mut self, segment: Segment<'_>) {
         match segment {

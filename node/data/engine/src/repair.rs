@@ -11,6 +11,7 @@
 //! Every key that is not stale therefore has the correct value after each effect. Keys are tracked
 //! by name in all databases at once, so `MOVE` and `SWAPDB` need no special handling.
 
+mod lost;
 mod uncommitted;
 
 use std::collections::BTreeSet;
@@ -22,6 +23,7 @@ use crate::engine::{Engine, Ttl};
 use crate::injected::injected;
 use crate::keyspace::{Db, place};
 use crate::spec::Flags;
+pub use lost::{LOST_SEGMENT, is_lost, lost_segment};
 pub(crate) use uncommitted::Uncommitted;
 
 /// A set of key names. Each name stands for the keys with that name in all databases.

@@ -174,6 +174,8 @@ pub(crate) struct Tier {
     /// In eager mode, the names of the keys that may have become resident.
     touched: Option<BTreeSet<Box<[u8]>>>,
     failure: Option<ReadFailure>,
+    /// See [`Engine::damage_epoch`].
+    pub damage_epoch: u64,
     /// The last key that [`Engine::require_briefly`] has read.
     borrowed: Option<(u16, Box<[u8]>)>,
 }

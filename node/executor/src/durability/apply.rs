@@ -223,7 +223,7 @@ pub(crate) fn apply_committed(ex: &mut Executor, entries: VecDeque<Committed>) -
         .apply_slices
         .length_ns(ex.core.host.thread_cpu_us(), turn);
     let batch = apply_portion(ex, entries, Portion::Slice { length_ns });
-    let waits = batch.is_decoding || batch.is_disk_behind || batch.has_diverged;
+    let waits = batch.must_wait || batch.is_disk_behind || batch.has_diverged;
     let is_behind = !batch.rest.is_empty() && !waits;
     ex.apply_slices
         .on_end(ex.core.host.thread_cpu_us(), turn, is_behind);
@@ -253,8 +253,10 @@ fn apply_portion(
             let (leader, term) = (None, entry.term);
             take_leadership(ex, Leadership::Follower { leader, term });
         }
-        if ex.apply_slices.awaits_decoding(&mut ex.core, entry) {
-            batch.is_decoding = true;
+        if ex.apply_slices.awaits_decoding(&mut ex.core, entry)
+            || ex.apply_slices.prefetch.must_wait(&mut ex.core, &entries)
+        {
+            batch.must_wait = true;
             break;
         }
         let waits = !ex.blocked.is_empty();
@@ -302,6 +304,7 @@ fn apply_portion(
             }
         }
         entries.pop_front();
+        super::damage::install_if_due(ex);
         ex.copies.on_applied(&ex.core);
         ex.snapshot.settle_snapshot(&ex.core);
         ex.pubsub
@@ -319,7 +322,7 @@ fn apply_portion(
             break;
         }
     }
-    if batch.has_diverged || batch.is_decoding || !matches!(portion, Portion::All) {
+    if batch.has_diverged || batch.must_wait || !matches!(portion, Portion::All) {
         batch.rest = entries;
     }
     batch.is_disk_behind = holds_log(&ex.core);
@@ -467,6 +470,7 @@ fn show_slots(ex: &mut Executor) {
 /// Like [`Executor::replace_engine`], for an engine created with the startup configuration.
 /// Applies the current settings to it.
 fn replace_engine_as_configured(ex: &mut Executor, engine: Engine) -> Engine {
+    ex.apply_slices.prefetch = Default::default();
     let settings = ex.core.engine.config().clone();
     let old = ex.replace_engine(engine);
     *ex.core.engine.config_mut() = settings;

@@ -18,8 +18,8 @@ pub struct AppliedBatch {
     pub rest: VecDeque<Committed>,
     /// Whether the next entries should wait for the disk of a snapshot.
     pub is_disk_behind: bool,
-    /// Whether the first entry of `rest` waits for another thread.
-    pub is_decoding: bool,
+    /// Whether the first entry of `rest` waits for another thread, or for the disk.
+    pub must_wait: bool,
     /// Set if the log contradicts this node's data, in which case the node must stop.
     pub fault: Option<Fault>,
 }

@@ -10,6 +10,8 @@
 //! - `replay_cost`: decides when the log has become too slow to replay.
 //! - [`repair`]: a former primary replaces its uncommitted writes.
 //! - [`patch`]: the keys that one member sends to another for such a repair.
+//! - [`damage`]: replaces damaged cold values with another member's.
+//! - `prefetch`: reads the cold values of the next entries.
 //! - [`readers`]: the progress of archives, and what the log keeps for its readers.
 //!
 //! Each log entry starts with no database selected, so it does not depend on a `SELECT` in an
@@ -17,10 +19,12 @@
 
 mod apply;
 mod commit;
+pub mod damage;
 pub mod exec;
 pub(crate) mod group_commit;
 pub(crate) mod large_writes;
 pub mod patch;
+mod prefetch;
 pub mod readers;
 pub mod repair;
 mod replay_cost;
@@ -38,6 +42,7 @@ pub(crate) use commit::fail_held_writes;
 pub(crate) use commit::{
     end_log_read, expire_held, track_uncommitted, watch_election, watch_leader, watch_quorum,
 };
+pub(crate) use damage::report_damage;
 pub(crate) use group_commit::{batches_effects, entry_due_us, is_batch_ample};
 pub(crate) use large_writes::{execute_logged_writes, logs_first};
 #[cfg(test)]

@@ -3,16 +3,19 @@
 //!
 //! A patch is an RDB file with all definitions and those of the requested keys that exist. Its
 //! auxiliary fields state the log entry and journal position that it reflects, and how many keys
-//! the sender had in total.
+//! the sender had in total. They also name the keys whose cold values it cannot read.
+
+mod sink;
 
 use crate::core::Core;
-use crate::durability::snapshot::{SNAPSHOT_STEP_KEYS, SnapshotStep, shard_writer};
+use crate::durability::snapshot::{SNAPSHOT_STEP_KEYS, SnapshotStep};
 use crate::journal::JournalPos;
 use holdfast_engine::repair::KeyNames;
 use holdfast_engine::{AccessNote, Engine, SnapshotId, SnapshotProgress};
 use holdfast_raft_log::EntryId;
-use holdfast_rdb::{Event, RdbReader, RdbSink, RdbVersion};
-use holdfast_shard::fields::{AUX_CONTAINS, AUX_KEY_COUNT, AUX_POSITION};
+use holdfast_rdb::{Event, RdbReader, RdbSink, RdbVersion, RdbWriter};
+use holdfast_shard::fields::{AUX_CONTAINS, AUX_KEY_COUNT, AUX_POSITION, AUX_UNREADABLE};
+use sink::PatchSink;
 use std::collections::BTreeMap;
 
 /// Maximum number of patches that a node sends at the same time.
@@ -27,6 +30,8 @@ pub struct Patch {
     pub(crate) position: JournalPos,
     /// The number of keys in the sender's whole keyspace.
     pub(crate) key_count: u64,
+    /// The names that are missing from `engine`, in some database, because of damage.
+    pub(crate) unreadable: KeyNames,
 }
 
 /// Decodes a patch as its bytes arrive.
@@ -34,6 +39,7 @@ pub struct PatchReader {
     reader: RdbReader,
     engine: Engine,
     numbers: BTreeMap<&'static str, u64>,
+    unreadable: KeyNames,
 }
 
 impl PatchReader {
@@ -43,6 +49,7 @@ impl PatchReader {
             reader: RdbReader::new(engine.limits()),
             engine,
             numbers: BTreeMap::new(),
+            unreadable: KeyNames::new(),
         }
     }
 
@@ -73,6 +80,9 @@ impl PatchReader {
                     let put = self.engine.catalog.put(kind, &text);
                     put.map_err(|_| "a definition has no name")?;
                 }
+                Event::Aux { name, value } if name == AUX_UNREADABLE.as_bytes() => {
+                    self.unreadable.insert(value[..].into());
+                }
                 Event::Aux { name, value } => {
                     let mut known = [AUX_CONTAINS, AUX_POSITION, AUX_KEY_COUNT].into_iter();
                     let name = known.find(|known| name == known.as_bytes());
@@ -92,8 +102,17 @@ impl PatchReader {
             position: JournalPos(*self.numbers.get(AUX_POSITION)?),
             key_count: *self.numbers.get(AUX_KEY_COUNT)?,
             engine: self.engine,
+            unreadable: self.unreadable,
         })
     }
+}
+
+fn patch_sink(engine: &mut Engine, id: SnapshotId) -> Option<&mut PatchSink> {
+    engine.snapshot_sink(id)?.as_any_mut().downcast_mut()
+}
+
+fn patch_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
+    Some(&mut patch_sink(engine, id)?.rdb.writer)
 }
 
 /// A patch that this node is encoding.
@@ -136,7 +155,9 @@ impl PatchExports {
         writer.aux(AUX_KEY_COUNT, count.to_string().as_bytes());
         writer.preamble(Vec::new(), &core.engine.catalog);
         sink.writer.set_reserve(core.host.snapshot_reserve());
-        let id = core.engine.snapshot_begin_keys(names, Box::new(sink));
+        let id = core
+            .engine
+            .snapshot_begin_keys(names, Box::new(PatchSink::new(sink)));
         self.0.insert(id, Export { mark, last: None });
         self.settle(core);
         Ok(id)
@@ -154,7 +175,7 @@ impl PatchExports {
 
     /// Returns the next bytes of a patch.
     pub(crate) fn step(&mut self, core: &mut Core, id: SnapshotId) -> SnapshotStep {
-        let (Some(export), Some(writer)) = (self.0.get(&id), shard_writer(&mut core.engine, id))
+        let (Some(export), Some(writer)) = (self.0.get(&id), patch_writer(&mut core.engine, id))
         else {
             return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
         };
@@ -162,20 +183,29 @@ impl PatchExports {
             return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));
         }
         let progress = core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS);
-        let Some(writer) = shard_writer(&mut core.engine, id) else {
+        let Some(sink) = patch_sink(&mut core.engine, id) else {
             return SnapshotStep::Aborted(core.engine.snapshot_failure(id));
         };
+        if progress != SnapshotProgress::More
+            && let Some(store) = core.tier.store_mut()
+        {
+            sink.write_cold(store);
+        }
+        let (has_cold, writer) = (sink.has_cold(), &mut sink.rdb.writer);
+        if writer.has_overflowed() {
+            return SnapshotStep::Aborted("it is short of memory");
+        }
         if progress == SnapshotProgress::More || writer.ready_bytes() > 0 {
             return SnapshotStep::Bytes(core.budget.buffers.adopt(writer.take_part()));
         }
-        let Some(last) = export.last else {
+        let Some(last) = export.last.filter(|_| !has_cold) else {
             return SnapshotStep::Waits;
         };
         writer.aux(AUX_CONTAINS, last.index.to_string().as_bytes());
         writer.finish();
         let bytes = core.budget.buffers.adopt(writer.take());
         self.end(core, id);
-        SnapshotStep::Done(bytes, last)
+        SnapshotStep::Done(bytes, last, Vec::new())
     }
 
     /// Releases a patch, whether or not it is complete.

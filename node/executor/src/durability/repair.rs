@@ -91,7 +91,10 @@ impl Repair {
     }
 
     pub fn set_patch(&mut self, patch: Patch) {
-        self.patch = Some(patch);
+        match patch.unreadable.is_empty() {
+            true => self.patch = Some(patch),
+            false => self.fail("another member cannot read some of the affected keys".into()),
+        }
     }
 
     /// Gives up, so that the next step is a reload.

@@ -1,5 +1,6 @@
 //! [Requests](crate::requests) of the control thread about the shard and its log.
 
+use crate::durability::damage::{self, Damage};
 use crate::durability::exec::AppliedBatch;
 use crate::durability::patch::Patch;
 use crate::durability::repair::RepairStep;
@@ -7,14 +8,16 @@ use crate::durability::snapshot::SnapshotStep;
 use crate::journal::quorum::{GroupCell, QuorumJournal};
 use crate::mailbox::requests;
 use holdfast_engine::repair::KeyNames;
-use holdfast_engine::{Engine, SnapshotId};
+use holdfast_engine::tier::ColdKey;
+use holdfast_engine::{Engine, SnapshotId, Value};
 use holdfast_feed::FeedError;
 use holdfast_ids::MemberId;
-use holdfast_raft_log::{Committed, Leadership};
+use holdfast_raft_log::{Attachments, Committed, KeyRequest, Leadership};
 use holdfast_shard::comparison::wire::{Probe, ProbeReply};
 use holdfast_shard::comparison::{Sent, last_proposed};
 use holdfast_shard::history::ReaderNote;
 use holdfast_shard::replica::Replica;
+use holdfast_store::Store;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,6 +93,12 @@ requests! { ex:
     }
     /// Creates an empty engine to load a state into.
     NewEngine(group: GroupCell) -> Option<Engine> { Some(super::of_group(ex, &group)?.core.new_engine()) }
+    /// Creates the store with which such an engine spills.
+    NewStore(group: GroupCell) -> Option<Option<Store>> { Some(super::of_group(ex, &group)?.core.loader_store()) }
+    UseAttachments(group: GroupCell, directory: Attachments) -> Option<()> {
+        super::of_group(ex, &group)?.core.set_attachments(directory);
+        Some(())
+    }
     DropState(group: GroupCell, empty: Box<Engine>) -> Option<Engine> {
         super::of_group(ex, &group)?.core.stats.keyspace_reloads += 1;
         Some(super::drop_state(ex, *empty))
@@ -136,6 +145,28 @@ requests! { ex:
     }
     StepPatch(id: SnapshotId) -> SnapshotStep { ex.snapshot.patches.step(&mut ex.core, id) }
     EndPatch(id: SnapshotId) -> () { ex.snapshot.patches.end(&mut ex.core, id) }
+
+    // The repair of damaged values; see `damage`.
+
+    /// Returns what is notified when [`NextDamaged`] has work.
+    WatchDamage(group: GroupCell) -> Option<Arc<Notify>> {
+        Some(super::of_group(ex, &group)?.snapshot.damage.work.clone())
+    }
+    NextDamaged(group: GroupCell) -> Option<Option<Vec<ColdKey>>> {
+        let ex = super::of_group(ex, &group)?;
+        Some(ex.snapshot.damage.next_batch(&mut ex.core))
+    }
+    SalvageValues(group: GroupCell, values: Vec<(ColdKey, Value)>) -> Option<()> {
+        Damage::salvage(&mut super::of_group(ex, &group)?.core, values);
+        Some(())
+    }
+    RequestValues(group: GroupCell) -> Option<Option<KeyRequest>> {
+        super::of_group(ex, &group)?.core.expect_flushed();
+        Some(ex.snapshot.damage.request(&ex.core))
+    }
+    AdvanceValueRepair(group: GroupCell, patch: Option<Box<Patch>>) -> Option<Option<bool>> {
+        Some(damage::advance(super::of_group(ex, &group)?, patch.map(|patch| *patch)))
+    }
 
     // The comparison of copies; see `health::copies`.
 

@@ -4,6 +4,7 @@
 //! length, a follower that is busy with reads would fall behind without bound. If no entries were
 //! waiting meanwhile, only one average turn counts, so that a quiet period earns no long slice.
 
+use super::prefetch::Prefetch;
 use crate::core::Core;
 use crate::migration::decoding::Decoding;
 use holdfast_raft_log::Committed;
@@ -21,6 +22,7 @@ pub(crate) struct Slices {
     is_behind: bool,
     /// The imported keys of the next entry.
     decoding: Option<Decoding>,
+    pub(super) prefetch: Prefetch,
 }
 
 impl Slices {

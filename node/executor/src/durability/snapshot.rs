@@ -1,5 +1,6 @@
 //! Incremental snapshots of a durable shard, paced by the disk that they are written to.
 
+use super::damage::Damage;
 use super::patch::PatchExports;
 use super::replay_cost::{ReplayCost, load_time};
 use crate::account::Buffer;
@@ -11,9 +12,9 @@ use crate::persistence::pressure::Pressure;
 use crate::persistence::rdb::save::{is_full, write_sizes};
 use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
-use holdfast_raft_log::EntryId;
 use holdfast_raft_log::batch_sizes::varied;
-use holdfast_rdb::{RdbSink, RdbVersion, RdbWriter};
+use holdfast_raft_log::{Attachment, EntryId};
+use holdfast_rdb::{ColdMode, RdbSink, RdbVersion, RdbWriter};
 use holdfast_shard::apply;
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::entry::Level;
@@ -21,6 +22,7 @@ use holdfast_shard::fields::{
     AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_POSITION, AUX_SLOTS, ranges_to_text, to_hex,
 };
 use holdfast_shard::state::ShardState;
+use holdfast_store::attachment_of;
 use std::time::Duration;
 
 /// Maximum number of keys visited in one snapshot step.
@@ -103,21 +105,22 @@ pub enum SnapshotStep {
     /// No output yet. The snapshot is waiting for slower snapshots or for its contents to be
     /// committed.
     Waits,
-    /// The final bytes of the file, and the last entry that the snapshot covers.
-    Done(Buffer, EntryId),
+    /// The final bytes of the file, the last entry that it covers, and the segments that it uses.
+    Done(Buffer, EntryId, Vec<Attachment>),
     /// The snapshot cannot be completed, for this reason.
     Aborted(&'static str),
 }
 
 /// Returns the RDB writer of the shard snapshot.
-pub(crate) fn shard_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
+fn shard_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
     let sink = engine.snapshot_sink(id)?;
     let sink = sink.as_any_mut().downcast_mut::<RdbSink>();
     sink.map(|sink| &mut sink.writer)
 }
 
 fn estimated_load(core: &Core) -> Duration {
-    let cached = core.shard.journal.cached_bytes();
+    // Values that are also in a segment are not loaded.
+    let cached = core.shard.journal.cached_bytes() + core.engine.tier_stats().cached_bytes;
     let data_bytes = core.host.used_memory().saturating_sub(cached);
     load_time(core.engine.stored_len(), data_bytes)
 }
@@ -127,6 +130,7 @@ fn estimated_load(core: &Core) -> Duration {
 pub(crate) struct Snapshots {
     running: Option<ShardSnapshot>,
     pub patches: PatchExports,
+    pub damage: Damage,
     pub cost: ReplayCost,
 }
 
@@ -149,6 +153,7 @@ impl Snapshots {
     pub(crate) fn abort_all(&mut self, core: &mut Core) {
         self.abort_shard_snapshot(core);
         self.patches.abort_all(core);
+        self.damage.cancel();
     }
 
     /// Estimates the time to reload the data from the last snapshot and the log.
@@ -217,6 +222,9 @@ impl Snapshots {
         }
         let mut sink = RdbSink::new(RdbVersion::V80);
         sink.is_for_disk = true;
+        if level.max(core.finalized.level()) >= Level::SETTINGS {
+            sink.cold = ColdMode::Locations;
+        }
         // Include access statistics, since a node that loads the snapshot may have to evict keys
         // immediately.
         sink.access = Some((core.engine.config().eviction, core.now.unix_ms()));
@@ -389,11 +397,14 @@ impl Snapshots {
             sink.writer.aux(name, value.as_bytes());
         }
         sink.writer.finish();
+        let segments = sink.writer.segments().iter().filter_map(attachment_of);
+        let segments = segments.cloned().collect();
         self.cost
             .on_snapshot_done(Duration::from_millis(core.now.mono_ms()));
         SnapshotStep::Done(
             core.budget.buffers.adopt(sink.writer.take()),
             settled.covers,
+            segments,
         )
     }
 

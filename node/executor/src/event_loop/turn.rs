@@ -365,6 +365,7 @@ impl Executor {
             self.core.shard.journal.tick();
             durability::track_uncommitted(&mut self.core, &self.scripts);
             self.snapshot.request_if_replay_is_slow(&self.core);
+            self.snapshot.damage.tick(&self.core);
             // Report again whether there are `READONLY` clients, because the journal may have been
             // replaced since the last report.
             self.core

@@ -134,6 +134,8 @@ impl Group {
 
     pub fn request_snapshot(&self) {}
 
+    pub fn request_snapshot_rewrite(&self) {}
+
     pub fn set_read(&self, _: bool) {}
 
     pub fn report(&self, _: Condition) {}

@@ -153,7 +153,7 @@ fn a_follower_returns_an_entry_until_its_key_is_decoded() {
     });
     let done = apply_committed(&mut t.ex, entries.collect());
     let done = apply_committed(&mut t.ex, done.rest);
-    assert!(done.is_decoding && done.rest.len() == 1);
+    assert!(done.must_wait && done.rest.len() == 1);
     jobs.run();
     assert!(apply_committed(&mut t.ex, done.rest).is_plain());
     assert!(t.ex.core.engine.stored(1, b"k").is_some());

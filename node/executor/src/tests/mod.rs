@@ -9,6 +9,7 @@ mod caching;
 mod cluster_forwarding;
 mod comparison;
 mod copies;
+mod damage;
 mod dual_channel;
 mod durable_server;
 mod election;

@@ -12,6 +12,7 @@ use super::file::write_commands;
 use holdfast_control::durable::journal::{GroupCell, QuorumJournal};
 use holdfast_control::durable::load::load;
 use holdfast_control::durable::snapshot::SnapshotStep;
+use holdfast_control::durable::tiering::Loading;
 use holdfast_engine::{
     AccessNote, Engine, EngineConfig, Eviction, LoadBatch, LoadMode, Mode, Rng, SlotFilter,
     SnapshotProgress, SnapshotSink, TypeLimits,
@@ -263,7 +264,7 @@ impl World {
                 file.extend_from_slice(&bytes);
                 self.snapshot = Some(file);
             }
-            SnapshotStep::Done(bytes, last) => {
+            SnapshotStep::Done(bytes, last, _) => {
                 file.extend_from_slice(&bytes);
                 self.start_member(file, last);
             }
@@ -283,6 +284,7 @@ impl World {
             .empty_engine(Box::new(DumpCodec::default()));
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let now_ms = self.member.core.now.unix_ms();
+        let empty = Loading::new(empty, None);
         let loading = load(&disk, &info, ME, SHARD, Level::NEWEST, empty, now_ms);
         let loaded = runtime.expect("a runtime").block_on(loading);
         let (engine, replica) = loaded.expect("a snapshot that can be read");

@@ -105,6 +105,9 @@ impl Comparison {
         now_ms: u64,
         unix_ms: u64,
     ) -> Option<Sent> {
+        if engine.has_lost() {
+            return None;
+        }
         // Unlike effects, slot records change memory only when they commit.
         let entry = last_proposed(replica).filter(|_| replica.pending_records().is_empty())?;
         let pair = self.pairs.entry(peer).or_default();
@@ -152,6 +155,10 @@ impl Comparison {
             .for_each(|it| pair.add(it));
         let pair = self.pairs.entry(primary).or_insert(pair);
         let mut reply = ProbeReply::default();
+        // Lost keys are known to differ until they are repaired.
+        if engine.has_lost() {
+            return reply;
+        }
         let ends = decode_cursor(&probe.from).zip(decode_cursor(&probe.to));
         let Some((from, to)) = ends.filter(|_| engine.key_order() == Some(probe.key_order)) else {
             pair.suspend(State::Incompatible, now_ms);

@@ -9,7 +9,7 @@ use holdfast_engine::{KEYS_EFFECT, Outline, Segment, Splitter};
 use std::sync::Arc;
 
 /// A consecutive range of a unit's content.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Stored {
     Text(Bytes),
     Argument(Arc<Vec<u8>>),
@@ -63,6 +63,16 @@ impl Content {
         let (name_len, name) = (KEYS_EFFECT.len(), KEYS_EFFECT.escape_ascii());
         let header = format!("*2\r\n${name_len}\r\n{name}\r\n${}\r\n", chunk.len());
         text.ends_with(header.as_bytes()).then_some(chunk)
+    }
+
+    /// Like [`Content::assemble`], but keeps the content.
+    pub fn preview(&self, pieces: &[Piece]) -> Option<Outline> {
+        let stored = self.stored.clone();
+        Content {
+            stored,
+            ..Content::default()
+        }
+        .assemble(pieces)
     }
 
     /// Assembles the effects. Returns `None` if a piece refers to bytes outside the content.

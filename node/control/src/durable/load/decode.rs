@@ -1,6 +1,8 @@
 //! The first stage of loading a snapshot: reads the file, verifies it and decodes its keys.
 
 use super::{QUEUE, corrupt};
+use holdfast_engine::repair::{LOST_SEGMENT, lost_segment};
+use holdfast_engine::tier::{Handle, SegmentInfo};
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{LoadBatch, Placer};
 use holdfast_raft_log::SnapshotInfo;
@@ -26,9 +28,12 @@ pub(super) struct Part {
     pub offset: u64,
 }
 
+type OpenSegment = Box<dyn FnMut(SegmentInfo) -> Result<Handle, String> + Send>;
+
 pub(super) struct Decoder {
     pub file: Box<dyn DiskFile>,
     pub info: SnapshotInfo,
+    pub open_segment: Option<OpenSegment>,
     pub limits: TypeLimits,
     pub placer: Placer,
     pub parts: mpsc::Sender<io::Result<Part>>,
@@ -48,6 +53,12 @@ impl Decoder {
     async fn decode(&mut self) -> io::Result<()> {
         let damaged = |e: RdbError| corrupt(&self.info, e.offset, &e.reason);
         let mut reader = RdbReader::new(self.limits);
+        if let Some(mut open) = self.open_segment.take() {
+            reader.accept_locations(Box::new(move |segment: SegmentInfo| match segment.id {
+                LOST_SEGMENT => Ok(lost_segment()),
+                _ => open(segment),
+            }));
+        }
         let mut keys = LoadBatch::new(self.placer);
         let mut read = 0;
         while !reader.is_finished() {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::location::{can_spill, has_field_ttl, may_be_cold};
 use super::pins::Pins;
-use super::{ColdKey, RECORD_BYTES_MAX, Record, SegmentState, Summary};
+use super::{ColdKey, Handle, RECORD_BYTES_MAX, Record, SegmentState, Summary};
 use crate::derived::States;
 use crate::engine::Engine;
 use crate::garbage::Garbage;
@@ -419,6 +419,31 @@ impl Engine {
         budget: usize,
         out: &mut Vec<ColdKey>,
     ) -> Option<Cursor> {
+        self.recall(
+            from,
+            |it| segment.is_none_or(|id| id == it.id()),
+            budget,
+            out,
+        )
+    }
+
+    /// Like [`recall_step`](Self::recall_step), for all retired segments.
+    pub fn damage_step(
+        &mut self,
+        from: Cursor,
+        budget: usize,
+        out: &mut Vec<ColdKey>,
+    ) -> Option<Cursor> {
+        self.recall(from, |it| it.state() == SegmentState::Retired, budget, out)
+    }
+
+    fn recall(
+        &mut self,
+        from: Cursor,
+        selects: impl Fn(&Handle) -> bool,
+        budget: usize,
+        out: &mut Vec<ColdKey>,
+    ) -> Option<Cursor> {
         let hand = Hand {
             cursor: from,
             ..Hand::default()
@@ -426,7 +451,7 @@ impl Engine {
         let (hand, step) = self.advance(hand, budget, |turn, db, entry| {
             let segments = &turn.slabs.segments;
             if let Some(at) = entry.location()
-                && segment.is_none_or(|id| id == segments.handle(at).id())
+                && selects(segments.handle(at))
             {
                 match entry.is_cold() {
                     true => out.push(segments.cold_key(db, entry)),

@@ -162,6 +162,9 @@ impl Engine {
         if self.tier.is_eager() {
             each_key(spec, call.argv, |key| self.tier.touch(key));
         }
+        if self.has_lost() {
+            self.refuse_lost(spec, call)?;
+        }
         let mut result = Ok(());
         if reads_values(spec, call.argv) {
             self.tier.borrowed = None;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::{ColdKey, ColdRef, Location, Stored};
 use crate::engine::Engine;
 use crate::keyspace::entry::{Cold, Entry};
+use crate::repair::LOST_SEGMENT;
 use crate::types::TypeLimits;
 use crate::value::Value;
 
@@ -121,6 +122,7 @@ pub(crate) struct Segments {
     vacant: Vec<u32>,
     numbers: IdMap<u128, u32>,
     stats: TierStats,
+    has_lost: bool,
 }
 
 const IN_USE: &str = "a location keeps its segment in the table";
@@ -154,6 +156,7 @@ impl Segments {
     /// Counts a record of `handle`. Returns `location` with this table's number for the segment.
     pub fn acquire(&mut self, handle: &Handle, location: Location, is_cold: bool) -> Location {
         let segment = *self.numbers.entry(handle.id()).or_insert_with(|| {
+            self.has_lost |= handle.id() == LOST_SEGMENT;
             self.vacant.pop().unwrap_or_else(|| {
                 self.all.push(None);
                 self.all.len() as u32 - 1
@@ -182,6 +185,7 @@ impl Segments {
         self.stats.add(is_cold, -1, location.len);
         if let Some(unused) = slot.take_if(|it| it.live_records == 0) {
             self.numbers.remove(&unused.handle.id());
+            self.has_lost &= unused.handle.id() != LOST_SEGMENT;
             self.vacant.push(location.segment);
         }
     }
@@ -203,6 +207,12 @@ impl Engine {
     #[inline]
     pub fn has_locations(&self) -> bool {
         !self.slabs.segments.numbers.is_empty()
+    }
+
+    /// Returns whether any key is [lost](crate::repair::is_lost).
+    #[inline]
+    pub fn has_lost(&self) -> bool {
+        self.slabs.segments.has_lost
     }
 
     pub fn tier_stats(&self) -> TierStats {

@@ -1,0 +1,115 @@
+//! Reads the cold values that committed entries need, and holds entries back while memory is full.
+
+use crate::core::Core;
+use holdfast_engine::tier::{ColdKey, Pin, ReadError};
+use holdfast_raft_log::Committed;
+use std::collections::VecDeque;
+
+/// No further entry is prefetched once the earlier ones need this much.
+const AHEAD_BYTES_MAX: u64 = 4 << 20;
+/// With a full disk, entries are applied until the host has only this much memory left.
+const ROOM_BYTES_MIN: u64 = 8 << 20;
+
+/// The cold values of one entry.
+struct Needs {
+    index: u64,
+    keys: Vec<ColdKey>,
+    bytes: u64,
+    _pin: Pin,
+}
+
+/// The needs of the next entries, in log order.
+#[derive(Default)]
+pub(crate) struct Prefetch {
+    entries: VecDeque<Needs>,
+    bytes: u64,
+}
+
+/// Returns whether entries must wait until values have spilled.
+///
+/// A full disk is no reason while the host has memory. Space is freed only by later deletions, and
+/// by a snapshot, which cannot begin while an entry waits.
+fn lacks_memory(core: &Core) -> bool {
+    core.tier.holds_writes() || core.tier.is_disk_full() && core.host.memory_room() < ROOM_BYTES_MIN
+}
+
+impl Prefetch {
+    /// Returns whether the first of `entries` must wait. Otherwise it must be applied in this turn.
+    pub fn must_wait(&mut self, core: &mut Core, entries: &VecDeque<Committed>) -> bool {
+        let is_tiered = core.tier.is_active() || core.engine.has_cold();
+        let journal = core.shard.journal.quorum().filter(|_| is_tiered);
+        // This node's own entries are already in memory.
+        if journal.is_none_or(|it| it.replica().pending_len() > 0) {
+            *self = Prefetch::default();
+            return false;
+        }
+        if self.entries.front().map(|it| it.index) != entries.front().map(|it| it.index) {
+            *self = Prefetch::default();
+        }
+        if !lacks_memory(core) {
+            self.look_ahead(core, entries);
+        } else if self.entries.is_empty() {
+            // Prefetched entries go on, because their values cannot spill until then.
+            return entries.front().is_some_and(|it| it.payload.is_some());
+        }
+        let Some(first) = self.entries.front_mut() else {
+            return false;
+        };
+        while let Some(key) = first.keys.last() {
+            if !is_settled(core, key) {
+                return true;
+            }
+            first.keys.pop();
+        }
+        self.bytes -= first.bytes;
+        self.entries.pop_front();
+        false
+    }
+
+    fn look_ahead(&mut self, core: &mut Core, entries: &VecDeque<Committed>) {
+        let journal = core.shard.journal.quorum();
+        let (Some(journal), Some(store)) = (journal, core.tier.store_mut()) else {
+            return;
+        };
+        while core.engine.has_cold()
+            && self.bytes < AHEAD_BYTES_MAX
+            && let Some(entry) = entries.get(self.entries.len())
+            && let Some(effects) = journal.replica().preview(entry, self.entries.is_empty())
+        {
+            let (pin, mut keys) = (Pin::default(), Vec::new());
+            let bytes =
+                (core.engine).cold_needs_of_effects(&effects, &mut 0, Some(&pin), &mut keys);
+            for key in &keys {
+                store.fetch(key.clone());
+            }
+            self.bytes += bytes;
+            self.entries.push_back(Needs {
+                index: entry.index,
+                keys,
+                bytes,
+                _pin: pin,
+            });
+        }
+        store.submit();
+    }
+}
+
+/// Returns whether a value is in memory or damaged. A read that may yet succeed is repeated here,
+/// because an entry cannot wait once it has begun.
+fn is_settled(core: &mut Core, key: &ColdKey) -> bool {
+    let Some(store) = core.tier.store_mut() else {
+        return true;
+    };
+    let Some(current) = core.engine.cold_key(key.db, &key.key) else {
+        return true;
+    };
+    if store.is_fetching(&current.cold) {
+        return false;
+    }
+    let loaded = core.engine.load_cold(key.db, &key.key);
+    if !loaded.is_err_and(|it| matches!(it.error, ReadError::Unavailable(_))) {
+        return true;
+    }
+    store.fetch(current);
+    false
+}
