@@ -41,10 +41,12 @@ pub use crate::core::observer::{Observer, SlotTraffic};
 pub use crate::core::served::Served;
 pub use crate::core::setup::engine_config;
 pub use crate::core::switches::{REPLY_PEAK_MS, Switches};
+pub use crate::core::tier::{TierIo, TierState};
 pub use crate::memory::MemoryUse;
 pub use crate::pubsub::Channels;
 pub use crate::search::graph_file::graph_file;
 pub use crate::shutdown::ShutdownOptions;
+pub use crate::tiering::TierStats;
 
 use crate::blocking::BlockedClients;
 use crate::caching::Caching;
@@ -75,6 +77,7 @@ use crate::search::indexing::Indexing;
 use crate::search::queries::Queries;
 use crate::settings::SharedSettings;
 use crate::shutdown::Pending;
+use crate::tiering::Fetches;
 use crate::transactions::watchers::Watchers;
 use std::collections::VecDeque;
 
@@ -128,6 +131,8 @@ pub struct Executor {
     /// Commands that are delayed until a running snapshot has copied the huge values that they
     /// would change.
     pub(crate) huge_values: HugeValues,
+    /// Commands that wait for cold values.
+    pub(crate) fetches: Fetches,
     pub(crate) indexing: Indexing,
     /// Commands that run in slices.
     pub(crate) queries: Queries,

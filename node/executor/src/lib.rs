@@ -44,6 +44,7 @@ mod scripts;
 mod search;
 pub mod settings;
 mod shutdown;
+mod tiering;
 mod transactions;
 
 // What ties the features together.

@@ -5,6 +5,7 @@ use crate::core::RunState;
 use crate::core::control::DeferredToken;
 use crate::core::files::RdbIn;
 use crate::executor::Executor;
+use crate::memory::spilling;
 use crate::persistence::aof::load::{Failure, NOT_RELOADED, next_aof_part, on_preamble_read};
 use crate::persistence::aof::{AofLoad, AofState, Next};
 use crate::persistence::rdb::load::{Purpose, Step, load_request};
@@ -51,6 +52,13 @@ impl Executor {
 }
 
 pub(crate) fn load_step(ex: &mut Executor) {
+    if ex.core.tier.is_active() && spilling::holds_load(ex) {
+        if !ex.memory.spilling.is_busy() {
+            // Turns follow each other at once during a load, so sleep instead of spinning.
+            ex.core.host.sleep(std::time::Duration::from_micros(100));
+        }
+        return;
+    }
     ex.persist.exchange_engines(&mut ex.core);
     let ended = load_aof_step(ex);
     ex.persist.exchange_engines(&mut ex.core);
@@ -274,7 +282,7 @@ fn load_aof_files_now(ex: &mut Executor) -> Result<(), ()> {
     let began = began.map_err(|e| tracing::error!("{e}"))?;
     while began && ex.persist.is_loading() {
         match load_aof_step(ex) {
-            None => {}
+            None => ex.core.spill_blocking(),
             Some(true) => break,
             Some(false) => {
                 ex.persist.drop_loading(&ex.core, &ex.aof);

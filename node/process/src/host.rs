@@ -8,8 +8,8 @@ use holdfast_executor::config::Config;
 use holdfast_executor::core::directory::Directory;
 use holdfast_executor::core::host::{FileJob, InstallTls};
 use holdfast_executor::core::ticks::Ticks;
-use holdfast_executor::executor::{Host, TlsInfo};
-use holdfast_executor::mailbox::{Account, ExecutorHandle};
+use holdfast_executor::executor::{Host, TierIo, TlsInfo};
+use holdfast_executor::mailbox::{Account, ExecutorHandle, ToExecutor};
 use holdfast_executor::persistence::{
     GraphsIn, GraphsOut, LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
@@ -24,7 +24,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 /// The production implementation of the executor's [`Host`].
@@ -162,6 +162,19 @@ impl Host for StdHost {
             Ok(_) => Ok(()),
             Err(e) => Err(os_error_message(&e)),
         }
+    }
+
+    fn tier_io(&self) -> Option<TierIo> {
+        let executor = self.executor.clone()?;
+        Some(TierIo {
+            disk: Arc::new(disk::StdDisk::for_plain_nodes()),
+            // A full queue causes a turn anyway.
+            wake: Arc::new(move || drop(executor.try_send(ToExecutor::Wake))),
+        })
+    }
+
+    fn claim_tier_dir(&self, parent: &Path) -> io::Result<PathBuf> {
+        crate::tier_dir::claim(parent)
     }
 
     fn create_rdb(&self, request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {

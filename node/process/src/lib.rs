@@ -22,5 +22,6 @@ pub mod proxy;
 pub mod run;
 mod signals;
 mod source_address;
+mod tier_dir;
 
 pub use signals::exit_on_signals_as_init;

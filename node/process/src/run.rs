@@ -51,6 +51,8 @@ Examples:
 /// The environment variable that sets `protected-mode` if neither the configuration file nor an
 /// argument does.
 const PROTECTED_MODE: &str = "HOLDFAST_PROTECTED_MODE";
+/// The environment variable that has the effect of `DEBUG EXT-STORAGE EAGER 1`.
+const EAGER_TIERING: &str = "HOLDFAST_EXT_STORAGE_EAGER";
 
 /// Returns the output of `--version`. The test tools of client libraries parse ` v=`, or the third
 /// word, to determine which commands exist, so that field holds the compatible Valkey version.
@@ -218,6 +220,7 @@ fn start(
     let _in_use = mark_in_use(&config)?;
     umask::restrict_secrets(&config.raft_dir());
     crate::leftovers::remove(&config);
+    crate::tier_dir::remove_leftovers(&config);
     check_data_matches_durability(&config)?;
     let factors = config.hash_numbers().map(|[_, _, factors @ ..]| factors);
     holdfast_engine::hash_with_secret(factors.unwrap_or_else(rand::random));
@@ -252,6 +255,9 @@ fn start(
     };
     let mut executor = executor(config.clone(), control, host)?;
     executor.core.engine.config_mut().collate = collation::current();
+    if std::env::var_os(EAGER_TIERING).is_some_and(|it| it == "1") {
+        executor.set_eager_tiering(true);
+    }
     let directory = crate::ldap::open(&config, &handle).map_err(io::Error::other)?;
     executor.access.set_directory(directory);
     let mut began = Ok(());

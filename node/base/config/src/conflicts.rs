@@ -36,6 +36,12 @@ impl Config {
         if !self.get("durable-nodes").is_empty() && self.get("durability") != "quorum" {
             return fail("durable-nodes needs durability quorum");
         }
+        if !self.get("ext-storage-path").is_empty() && self.get("durability") == "quorum" {
+            return fail(
+                "ext-storage-path needs durability async: a durable node's cold values are part \
+                 of its snapshot, and stay in 'dir'",
+            );
+        }
         if self.int("sentinel-port") != 0 && self.get("durable-nodes").is_empty() {
             return fail("sentinel-port needs durable-nodes");
         }

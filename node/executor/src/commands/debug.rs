@@ -11,8 +11,9 @@ use crate::persistence::rdb::load::Reload;
 use crate::rows::*;
 use crate::shutdown::ShutdownOptions;
 use crate::texts::{LOADING, NOT_AN_INTEGER};
-use crate::{loading, persistence, shutdown};
+use crate::{loading, persistence, shutdown, tiering};
 use holdfast_config::parse_memory;
+use holdfast_engine::tier::UNREADABLE;
 use holdfast_engine::{Mode, StrValue, Value};
 use holdfast_resp::write;
 use holdfast_shard::fields::to_hex;
@@ -50,6 +51,10 @@ const HELP: &[&str] = &[
     "    Drop all incoming cluster messages of this type; -1 for none, -2 for all.",
     "ERROR <string>",
     "    Reply with this error.",
+    "EXT-STORAGE EAGER <0|1>",
+    "    With 1, values of any size move to disk as soon as they have been used.",
+    "EXT-STORAGE SPILL [<key>]",
+    "    Move a value, or all values, to disk.",
     "FORCE-TLS-WRITE-ERROR <0|1>",
     "    With 1, suspend writes to TLS clients, as if their sockets were full.",
     "HASHTABLE-CAN-ABORT-SHRINK <0|1>",
@@ -249,6 +254,7 @@ fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]])
             ex.core
                 .reply_error(id, "TRYAGAIN Writes are pending on this node");
         }
+        [b"ext-storage", rest @ ..] => tiering::debug_command(ex, id, argv, rest),
         [b"reload", options @ ..] => reload(ex, id, options),
         [b"loadaof"] if ex.core.shard.journal.gates_replies() => ex
             .core
@@ -308,17 +314,32 @@ fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]])
 
 /// Handles the subcommands that inspect keys and values.
 fn debug_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+    if let [
+        b"object" | b"htstats-key" | b"listpack" | b"quicklist",
+        _,
+        ..,
+    ] = words
+        && ex
+            .core
+            .engine
+            .load_cold(ex.core.conns[id].db, argv[2])
+            .is_err()
+    {
+        return ex.core.reply_error(id, UNREADABLE);
+    }
     match words {
-        [b"digest"] => {
-            let hex = to_hex(&ex.core.engine.digest());
-            write::simple(ex.core.out(id), &hex);
-        }
+        [b"digest"] => match ex.core.engine.try_digest() {
+            Ok(digest) => write::simple(ex.core.out(id), &to_hex(&digest)),
+            Err(_) => ex.core.reply_error(id, UNREADABLE),
+        },
         [b"digest-value", ..] => {
             let db = ex.core.conns.get(id).map_or(0, |c| c.db);
             write::array(ex.core.out(id), argv.len() - 2);
             for key in &argv[2..] {
-                let hex = to_hex(&ex.core.engine.digest_value(db, key));
-                write::simple(ex.core.out(id), &hex);
+                match ex.core.engine.try_digest_value(db, key) {
+                    Ok(digest) => write::simple(ex.core.out(id), &to_hex(&digest)),
+                    Err(_) => ex.core.reply_error(id, UNREADABLE),
+                }
             }
         }
         [b"object", _, rest @ ..] => {
@@ -532,6 +553,9 @@ fn populate(ex: &mut Executor, id: ConnId, prefix: &[u8], count: u64, size: usiz
         ex.core
             .engine
             .load_key(db, &key, None, Value::Str(StrValue::new(&value)));
+        if n.is_multiple_of(64) {
+            ex.core.spill_blocking();
+        }
     }
     if logs {
         ex.core.note_written();

@@ -21,6 +21,12 @@ pub(crate) enum Wait {
     Load,
     /// A snapshot's copy of a huge value.
     Snapshot,
+    /// The read of cold values.
+    Fetch,
+    /// Spilling, which has fallen behind the writes.
+    Spill,
+    /// The repair of a damaged cold value.
+    Repair,
     /// A search index that is not up to date.
     Index,
     /// An import link's next turn, or the commit of its earlier data.
@@ -56,15 +62,19 @@ pub(crate) enum Wait {
 }
 
 impl Wait {
+    pub(crate) fn is_for_tiering(self) -> bool {
+        matches!(self, Wait::Fetch | Wait::Spill | Wait::Repair)
+    }
+
     /// Whether this is a state of the node, whose clients are woken together (`Core::wake`).
     /// Otherwise the feature that parks a client must wake it (`Core::wake_client`).
     pub(crate) fn is_shared(self) -> bool {
         use Wait::*;
         match self {
             Route | Commit | Pause | AppendOnlyFile | Script | Load | Snapshot | Index | Import
-            | Export | InheritedWrites | HeldReplies => true,
+            | Export | InheritedWrites | HeldReplies | Spill | Repair => true,
             EarlierWrites | NextPrimary | Query | Directory | Files | Settings | Replies
-            | Peers | Feed | ReadRound | SentinelGrace | Claim => false,
+            | Peers | Feed | ReadRound | SentinelGrace | Claim | Fetch => false,
         }
     }
 }

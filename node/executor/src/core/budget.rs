@@ -28,6 +28,8 @@ use std::collections::{BTreeSet, VecDeque};
 /// its bookkeeping, it fits into the spare memory that `docs/sizing.md` asks for.
 const MEMORY_DIVISOR: u64 = 16;
 const BYTES_MIN: u64 = 48 << 20;
+/// With tiering, memory is always full, and the store has buffers too.
+const TIERED_BYTES_MIN: u64 = 24 << 20;
 /// More could not be worked off soon after a stall.
 const BYTES_MAX: u64 = 192 << 20;
 /// The budget is at most this fraction of the memory that the host has left, because waiting
@@ -244,7 +246,11 @@ impl Core {
             0 => process_limit / 4 * 3,
             max => max,
         };
-        let wanted = (memory / MEMORY_DIVISOR).clamp(BYTES_MIN, BYTES_MAX);
+        let least = match self.tier.is_active() {
+            true => TIERED_BYTES_MIN,
+            false => BYTES_MIN,
+        };
+        let wanted = (memory / MEMORY_DIVISOR).clamp(least, BYTES_MAX);
         let spare = (self.host.memory_room()).saturating_add(self.budget.waiting.get());
         self.budget.bytes_max = (spare / SPARE_DIVISOR).clamp(SHORT_BYTES_MIN, wanted);
         self.settle_accounts();

@@ -6,6 +6,7 @@ use super::files::{
 use crate::account::Account;
 use crate::connection::directory::Directory;
 use crate::core::ticks::Ticks;
+use crate::core::tier::TierIo;
 pub use holdfast_certificate_info::{CertificateInfo, TlsInfo};
 use holdfast_config::Config;
 use holdfast_engine::derived::{CacheLoader, MemoryGauge};
@@ -174,6 +175,19 @@ pub trait Host: Send {
     /// It charges the strings that it has yet to free to the account.
     fn reaper(&self, _account: &Account) -> Option<Box<dyn Reaper>> {
         None
+    }
+
+    /// Returns what tiering needs, if the host supports it.
+    fn tier_io(&self) -> Option<TierIo> {
+        None
+    }
+
+    /// Returns a directory for a plain node's cold values, which no other process uses.
+    ///
+    /// # Errors
+    /// Fails if none can be created in `parent`.
+    fn claim_tier_dir(&self, parent: &std::path::Path) -> io::Result<PathBuf> {
+        Ok(parent.join("ext-storage"))
     }
 
     /// Starts writing an RDB file.

@@ -34,6 +34,7 @@ pub(crate) mod shard;
 pub(crate) mod sinks;
 pub(crate) mod switches;
 pub mod ticks;
+pub mod tier;
 mod time;
 
 pub use crate::connection::directory;
@@ -108,6 +109,7 @@ pub struct Core {
     /// The subset of `config` that the data path needs.
     pub settings: Settings,
     pub engine: Engine,
+    pub tier: tier::Tier,
     pub fx: Effects,
     consumers: sinks::Consumers,
     pub rng: Rng,
@@ -193,6 +195,7 @@ impl Core {
             config,
             settings,
             engine,
+            tier: Default::default(),
             fx: Effects::new(),
             consumers: Default::default(),
             rng,

@@ -37,6 +37,10 @@ impl Postponed {
         self.parked.get(&wait).is_some_and(|it| !it.is_empty())
     }
 
+    pub fn parked_len(&self, wait: Wait) -> usize {
+        self.parked.get(&wait).map_or(0, Queue::len)
+    }
+
     /// Queues a parked client until its reason is woken.
     pub fn enqueue(&mut self, id: ConnId, parked: &Parked) {
         if parked.wait.is_shared() {
@@ -162,7 +166,7 @@ impl Core {
         };
         match wait {
             // These can be woken in every turn, and concern only some keys.
-            Wait::Index | Wait::Import => self.postponed.woken.extend(queue),
+            Wait::Index | Wait::Import | Wait::Repair => self.postponed.woken.extend(queue),
             // Clients that send long scripts and close must not starve the others.
             Wait::Script => {
                 let it = &mut self.postponed;

@@ -32,6 +32,7 @@ impl Executor {
             self.core.engine.defrag_end();
         }
         self.indexing.graphs.on_new_engine();
+        crate::tiering::on_new_engine(self);
         if let Some(reaper) = self.core.host.reaper(&self.core.budget.buffers) {
             self.core.engine.set_reaper(reaper);
         }
@@ -60,6 +61,7 @@ impl Executor {
         self.upstream.set_link_timeout(&self.core);
         *self.core.engine.config_mut() = self.core.engine_config();
         self.core.renew_codec();
+        crate::memory::spilling::configure(self);
         if self.core.settings.client_bytes_max > 0 {
             self.client_memory.note_all(&mut self.core);
         }

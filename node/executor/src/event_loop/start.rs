@@ -34,7 +34,8 @@ impl Executor {
     /// Creates an executor without clients or keys.
     ///
     /// # Errors
-    /// Fails if the configuration refers to unknown commands or has invalid users.
+    /// Fails if the configuration refers to unknown commands, has invalid users, or names an
+    /// unusable directory for tiering.
     pub fn new(
         config: Config,
         codec: Box<dyn ValueCodec>,
@@ -86,6 +87,7 @@ impl Executor {
             overload: Default::default(),
             kept_messages: VecDeque::new(),
             huge_values: HugeValues::default(),
+            fetches: Default::default(),
             indexing: Indexing::default(),
             queries: Queries::default(),
             fan_outs: Default::default(),
@@ -112,6 +114,10 @@ impl Executor {
             executor.set_journal(AnyJournal::Unopened(UnopenedLog));
             executor.persist.note_start(now.unix_us / 1_000_000);
         }
+        if executor.core.config.yes("ext-storage-enabled") {
+            executor.core.open_plain_store()?;
+        }
+        crate::memory::spilling::configure(&mut executor);
         executor.access.publish_logins(&executor.core);
         let logins = executor.access.shared_logins();
         executor.core.control.send(ToControl::Logins(logins));

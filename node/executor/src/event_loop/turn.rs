@@ -11,7 +11,7 @@ use crate::migration::exec::PauseId;
 use crate::pipeline;
 use crate::{
     blocking, change_stream, clients, durability, forwarding, health, loading, memory, persistence,
-    replication, search, shutdown,
+    replication, search, shutdown, tiering,
 };
 
 /// Number of keys and fields deleted per step of active expiry before clients run again. Keeps a
@@ -75,6 +75,8 @@ impl Executor {
             || persistence::gives_huge_values(self)
             || self.indexing.is_busy()
             || self.queries.is_busy()
+            || self.memory.spilling.is_busy()
+            || tiering::can_start_fetches(self)
             || self.forwarding.has_unsent_frames()
         {
             at = at.min(self.core.now.mono_ms());
@@ -134,6 +136,7 @@ impl Executor {
         }
         self.cron.expires_more()
             || self.memory.evicts_more()
+            || self.memory.spilling.is_busy()
             || self.defrag.effort() > 0
             || self.indexing.is_busy()
             || self.queries.is_busy()
@@ -172,6 +175,9 @@ impl Executor {
         self.core.check_pause();
         if self.blocked.is_serving() {
             self.serve_more();
+        }
+        if self.is_tiering() {
+            tiering::finish_fetches(self);
         }
         persistence::give_huge_values(self);
         if self.queries.is_busy() && !self.scripts.is_paused() {
@@ -224,6 +230,9 @@ impl Executor {
         memory::evict_keys(self);
         self.defrag.step(&mut self.core);
         search::derive(self, is_cron_due);
+        if self.is_tiering() {
+            tiering::spill(self);
+        }
         // The commands that were woken above go before new input, which could fill a backlog again.
         self.retry_woken();
         if self.scripts.is_paused() {
@@ -280,12 +289,26 @@ impl Executor {
         self.caching.broadcast(&mut self.core);
         pipeline::sync_log(self);
         replication::show_stream(self);
+        if self.is_tiering() {
+            tiering::start_fetches(self);
+        }
         self.group_commit.end_turn(self.core.fx.len());
+    }
+
+    #[inline]
+    fn is_tiering(&self) -> bool {
+        self.core.tier.is_active() || self.fetches.is_active()
     }
 
     /// Ends an event loop iteration while a long script is suspended. Runs only work that does not
     /// access the data.
     fn end_turn_of_script(&mut self) {
+        if self.is_tiering() {
+            // The script cannot observe this, and may use more values than fit into memory.
+            tiering::finish_fetches(self);
+            tiering::spill(self);
+            tiering::start_fetches(self);
+        }
         self.announce_maintenance();
         self.forwarding.replica_reads.release(&mut self.core);
         pipeline::end_wait_for_load(&mut self.core, &self.persist);
@@ -383,6 +406,7 @@ impl Executor {
         change_stream::reclaim_from_readers(self, now);
         clients::check_clients(self);
         self.memory.watch(&self.core);
+        tiering::tick(self);
         self.core.size_budget(self.memory.process_limit());
         memory::measure_buffers(self);
         memory::make_room(self);

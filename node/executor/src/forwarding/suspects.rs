@@ -75,6 +75,7 @@ pub(super) fn is_still_executing(ex: &Executor, link: LinkId, ping: Session) -> 
     let client = id.and_then(|id| ex.core.conns.get(id));
     client.is_some_and(|c| match c.state {
         State::Scripting | State::Logging(_) => true,
+        State::Parked(ref it) if it.wait.is_for_tiering() => true,
         State::Parked(_) | State::Deferred(_) => ex.queries.is_busy(),
         State::Ready | State::Blocked(_) | State::ShuttingDown => false,
     })

@@ -3,6 +3,7 @@
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::memory::buffers::{bytes_for_others, data_bytes};
+use crate::memory::spilling::bytes_to_evict;
 
 /// Keys evicted per step at the default `maxmemory-eviction-tenacity` of 10. Takes about half a
 /// millisecond, as in Valkey.
@@ -94,9 +95,10 @@ fn make_room_with(ex: &mut Executor, client: Option<ConnId>, storing: u64) -> bo
         input_bytes = (ex.core.observer.request_bytes + c.transaction.queued_bytes()) as u64;
         ex.core.dirty.note_change(c);
     }
-    let fits = input_bytes <= LARGE_INPUT_BYTES || can_store(ex, input_bytes);
+    let spills = !is_below && ex.core.tier.makes_room(&ex.core.engine);
+    let fits = spills || input_bytes <= LARGE_INPUT_BYTES || can_store(ex, input_bytes);
     let mut room = true;
-    if is_below || excess_bytes(ex, reserved + storing) == 0 {
+    if is_below || spills || excess_bytes(ex, reserved + storing) == 0 {
         ex.memory.set_evicts_more(false);
     } else {
         let took_ns = ex.timed(|ex| room = evict_some(ex, reserved, storing));
@@ -156,6 +158,12 @@ fn excess_bytes(ex: &mut Executor, more: u64) -> u64 {
     }
 }
 
+/// Returns the memory that counts against `maxmemory`.
+pub(super) fn counted_bytes(ex: &mut Executor) -> u64 {
+    let allowed = data_limit(ex) - ex.core.settings.memory_bytes_max + pinned_bytes(ex);
+    (data_bytes(ex) + ex.defrag.reserved_bytes()).saturating_sub(allowed)
+}
+
 #[cold]
 fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     // Nothing is evicted in `import-mode`.
@@ -188,10 +196,17 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     let mut room = false;
     let mut found = true;
     let unseen_bytes = SHARED_VICTIM_BYTES * u64::from(!ex.core.budget.sharing.is_empty());
+    // Evicting a cold key frees capacity, which lets other values spill.
+    let live_bytes = |ex: &Executor| ex.core.engine.tier_stats().live_bytes();
+    let on_disk = bytes_to_evict(&ex.core).map(|wanted| (wanted, live_bytes(ex)));
     for evicted in 1..=keys.max(1) {
         // Stop once `excess` bytes have been freed, even if memory is still over the limit. With
         // long keys, invalidations for client-side caches can take as much as the evictions free.
-        if freed >= excess || evicted > 1 && excess_bytes(ex, reserved + storing) == 0 {
+        let is_enough = match on_disk.filter(|_| excess > 0) {
+            Some((wanted, before)) => freed + before.saturating_sub(live_bytes(ex)) >= wanted,
+            None => freed >= excess || evicted > 1 && excess_bytes(ex, reserved + storing) == 0,
+        };
+        if is_enough {
             room = true;
             break;
         }
@@ -225,7 +240,8 @@ fn evict_some(ex: &mut Executor, reserved: u64, storing: u64) -> bool {
     }
     if !found {
         // Waste is a reason to evict, but not to refuse commands.
-        room = free_deleted(ex, storing, FREE_LAST) == 0;
+        room =
+            free_deleted(ex, storing, FREE_LAST) == 0 || ex.core.tier.makes_room(&ex.core.engine);
     }
     ex.memory.set_evicts_more(found && !room);
     room || found

@@ -7,6 +7,7 @@ pub(crate) mod eviction;
 pub(crate) mod headroom;
 mod index_allowance;
 pub(crate) mod margin;
+pub(crate) mod spilling;
 
 pub(crate) use buffers::{bytes_for_others, bytes_for_quorum, measure_buffers};
 pub(crate) use eviction::{
@@ -54,6 +55,7 @@ pub struct MemoryUse {
     buffers: buffers::Buffers,
     pub(crate) index_allowance: IndexAllowance,
     pub(crate) headroom: headroom::Headroom,
+    pub(crate) spilling: spilling::Spilling,
 }
 
 impl MemoryUse {

@@ -35,6 +35,8 @@ enum Shown {
     Always,
     /// Included in `INFO all`.
     WithAll,
+    /// Included in `INFO all`, and in plain `INFO` while tiering is in use.
+    WithTiering,
     WhenNamed,
 }
 
@@ -63,6 +65,12 @@ const SECTIONS: &[Section] = &[
     section("memory", "Memory", Shown::Always, memory),
     section("persistence", "Persistence", Shown::Always, persistence),
     section("durability", "Durability", Shown::Always, durability),
+    section(
+        "ext_storage",
+        "Ext_storage",
+        Shown::WithTiering,
+        info_stats::ext_storage,
+    ),
     section("stats", "Stats", Shown::Always, info_stats::stats),
     section("replication", "Replication", Shown::Always, replication),
     section("cpu", "CPU", Shown::Always, info_stats::cpu),
@@ -122,6 +130,7 @@ fn parts(ex: &Executor, wanted: &[String]) -> (String, Option<usize>) {
         let shown = match section.shown {
             Shown::Always => all || default,
             Shown::WithAll => all,
+            Shown::WithTiering => all || default && ex.core.tier.is_active(),
             Shown::WhenNamed => false,
         };
         if shown || wanted.iter().any(|w| w == section.name) {
@@ -374,7 +383,11 @@ fn clients(ex: &Executor, out: &mut String) {
             State::Parked(_) | State::Logging(_) | State::Scripting | State::ShuttingDown
         ) || c.waits_elsewhere()
     };
-    let blocked = waiting + ex.core.conns.iter().filter(parked).count();
+    // Clients that wait for the disk are in `ext_storage_waiting_clients`.
+    let awaits_disk =
+        |c: &Connection| matches!(&c.state, State::Parked(it) if it.wait.is_for_tiering());
+    let parked = ex.core.conns.iter().filter(parked);
+    let blocked = waiting + parked.filter(|c| !awaits_disk(c)).count();
     let pause = ex.core.pause();
     // The bus has one inbound and one outbound connection per other node.
     let nodes = ex.core.shard.routing.as_ref().map_or(0, |r| r.nodes);

@@ -101,6 +101,38 @@ pub(crate) fn stats(ex: &Executor, out: &mut String) {
     );
 }
 
+pub(crate) fn ext_storage(ex: &Executor, out: &mut String) {
+    let stats = ex.tier_stats();
+    lines!(
+        out,
+        "ext_storage_enabled" = u8::from(stats.enabled),
+        "ext_storage_state" = stats.state.name(),
+        "ext_storage_cold_keys" = stats.cold_keys,
+        "ext_storage_cached_keys" = stats.cached_keys,
+        "ext_storage_cold_bytes" = stats.cold_bytes,
+        "ext_storage_live_bytes" = stats.live_bytes,
+        "ext_storage_disk_bytes" = stats.disk_bytes,
+        "ext_storage_capacity_bytes" = stats.capacity_bytes,
+        "ext_storage_segments" = stats.segments,
+        "ext_storage_resident_small_bytes" = stats.resident_small_bytes,
+        "ext_storage_resident_large_bytes" = stats.resident_large_bytes,
+        "ext_storage_resident_field_ttl_bytes" = stats.resident_field_ttl_bytes,
+        "ext_storage_resident_indexed_bytes" = stats.resident_indexed_bytes,
+        "ext_storage_resident_type_bytes" = stats.resident_type_bytes,
+        "ext_storage_waiting_clients" = stats.waiting_clients,
+        "ext_storage_damaged_values" = stats.damaged_values,
+        "ext_storage_reads" = stats.reads,
+        "ext_storage_read_bytes" = stats.read_bytes,
+        "ext_storage_sync_reads" = stats.sync_reads,
+        "ext_storage_spilled_values" = stats.spilled_values,
+        "ext_storage_written_bytes" = stats.written_bytes,
+        "ext_storage_cleaned_bytes" = stats.cleaned_bytes,
+        "ext_storage_read_errors" = stats.read_errors,
+        "ext_storage_write_errors" = stats.write_errors,
+        "ext_storage_repaired_values" = stats.repaired_values,
+    );
+}
+
 pub(crate) fn cpu(ex: &Executor, out: &mut String) {
     let (system, user) = ex.core.host.cpu_seconds();
     let (own_system, own_user) = ex.core.host.thread_cpu_seconds();

@@ -80,6 +80,7 @@ impl Executor {
         self.blocked.unblock_quietly(&mut self.core, id);
         self.large_writes.forget_client(&mut self.core, id);
         self.queries.forget(&mut self.core, id);
+        self.fetches.forget(id);
         self.pubsub.drop_subscriptions(&mut self.core, id);
         self.watchers.unwatch(&mut self.core, id);
         self.caching.stop(&mut self.core, id);

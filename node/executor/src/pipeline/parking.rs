@@ -2,7 +2,6 @@
 
 use crate::connection::Close;
 use crate::connection::ConnId;
-use crate::connection::Connection;
 use crate::connection::DurabilityChoice;
 use crate::connection::OwnedArgv;
 use crate::connection::ReadWait;
@@ -111,13 +110,15 @@ impl Executor {
             let Some(id) = self.core.postponed.next_retry(&self.core.conns) else {
                 return;
             };
-            let c = self.core.conns.get(id);
-            let is_throttled =
-                |c: &Connection| matches!(&c.state, State::Parked(it) if it.wait == Wait::Commit);
-            if c.is_some_and(|c| is_throttled(c) && !c.input.is_over())
-                && self.core.throttles_writes()
-                && let State::Parked(parked) = &self.core.conns[id].state
-            {
+            let c = self.core.conns.get(id).filter(|c| !c.input.is_over());
+            let is_throttled = match c.map(|c| &c.state) {
+                Some(State::Parked(it)) if it.wait == Wait::Commit => self.core.throttles_writes(),
+                Some(State::Parked(it)) if it.wait == Wait::Spill => {
+                    self.core.tier.holds_writes() && !self.core.role().is_copy()
+                }
+                _ => false,
+            };
+            if is_throttled && let State::Parked(parked) = &self.core.conns[id].state {
                 // Still throttled. Park it again directly, to avoid copying its possibly large
                 // arguments.
                 self.core.postponed.enqueue(id, parked);
@@ -153,6 +154,7 @@ impl Executor {
             return false;
         };
         self.core.postponed.remove(&parked);
+        self.fetches.unpin(id);
         if c.read_wait.round != 0 {
             c.read_wait = ReadWait::default();
         }

@@ -117,6 +117,10 @@ pub(super) fn gives_up_parked(core: &mut Core, aof: &AppendOnly, id: ConnId) -> 
     if c.role.is_import_link() || parked.wait == Wait::EarlierWrites {
         return false;
     }
+    // Without tiering, the command would already have executed.
+    if parked.wait == Wait::Fetch && !core.may_block(parked) {
+        return false;
+    }
     if core.pause().is_some() || aof.awaits_base(core) || core.shard.commits.holds_back() {
         core.note_dropped(id, "writes are paused or throttled");
         return true;

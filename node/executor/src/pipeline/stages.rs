@@ -28,7 +28,8 @@
 //!    A command that fans out to all shards is not routed, but waits for the client's forwarded
 //!    commands so that replies stay in order.
 //! 6. **Free memory** (`free_memory`): evict clients, then keys, then entries of the tracking
-//!    table. Before 7, whose `OOM` check uses the result.
+//!    table. Before 7, whose `OOM` check uses the result. With tiering, a write then waits until
+//!    spilling has made room (`await_room`).
 //! 7. **Check the server** (`check_server`): wait for a short load, or reject with `OOM`,
 //!    `LOADING`, `MISCONF` or `NOREPLICAS`. Before 9, so that a command that fails anyway does not
 //!    wait for a pause first.
@@ -40,9 +41,10 @@
 //!     an error at this point must abort the transaction. `EXEC` passes all stages itself, with the
 //!     flags and keys of its queue.
 //! 11. **Wait for the data** (`wait_for_data`): for snapshots to copy a huge value, for an index,
-//!     and for a large write to be logged. After 10, because these concern only a command that is
-//!     about to execute here. Logging is last, because it is wasted if anything else delays or
-//!     rejects the command. A read at a replica is then counted, or rejected as stale.
+//!     for cold values, and for a large write to be logged. After 10, because these concern only a
+//!     command that is about to execute here. Logging is last, because it is wasted if anything
+//!     else delays or rejects the command. A read at a replica is then counted, or rejected as
+//!     stale.
 //!
 //! Commands that a script calls, that `EXEC` runs, or that are retried for a blocked client do not
 //! pass these stages. They share the individual checks in [`super::checks`].
@@ -63,7 +65,9 @@ use crate::forwarding::relay::wait_for_answers;
 use crate::rows::unknown_subcommand;
 use crate::table::{Entry, Special};
 use crate::texts::{LOADING, NOT_LOGGED};
-use crate::{acl, durability, forwarding, memory, persistence, search, settings, transactions};
+use crate::{
+    acl, durability, forwarding, memory, persistence, search, settings, tiering, transactions,
+};
 use holdfast_engine::{CmdError, Flags};
 use holdfast_resp::{Memory, UNCHECKED_BYTES};
 use std::ops::ControlFlow;
@@ -135,6 +139,9 @@ impl Executor {
         let is_stale = is_replica && forwarding::await_round(self, id, entry, argv)?;
         let fans_out = self.route(attempt, client, step)?;
         self.free_memory(id)?;
+        if self.core.tier.is_active() {
+            tiering::await_room(self, id, entry, argv)?;
+        }
         // The state of the node that executes a transaction decides, at its `EXEC`.
         let only_queues = |ex: &Self| step == Step::Queue && client.in_multi && !ex.core.leads();
         if is_restricted(self) && !only_queues(self) {
@@ -438,8 +445,8 @@ impl Executor {
     }
 
     /// Stage 11: delays the command until a snapshot has copied a huge value that it would change,
-    /// a migration of its slot has caught up, a search index that it needs is ready, or its
-    /// large arguments are in the Raft log.
+    /// a migration of its slot has caught up, a search index that it needs is ready, its cold
+    /// values are in memory, or its large arguments are in the Raft log.
     #[inline(always)]
     fn wait_for_data(&mut self, Attempt { id, entry, argv }: Attempt<'_>) -> ControlFlow<()> {
         let waits = self.core.engine.has_snapshots()
@@ -448,6 +455,7 @@ impl Executor {
                 && self.migrate.throttles()
                 && crate::migration::waits_for_target(self, id, entry, argv)
             || self.core.engine.derives() && search::waits_for_derived(self, id, entry, argv)
+            || self.core.engine.has_cold() && tiering::waits_for_values(self, id, entry, argv)
             || self.core.shard.gated && durability::logs_first(self, id, entry, argv);
         match waits {
             true => Break(()),

@@ -215,6 +215,9 @@ fn set_checked(
         Ok(names)
     });
     let names = set?;
+    if client.is_some() {
+        crate::memory::spilling::check_switch(ex, new)?;
+    }
     let refusal = |prefix: &str, reason: String| {
         let name = names.iter().find(|name| name.starts_with(prefix));
         let name = name.unwrap_or(&prefix).to_string();
@@ -244,6 +247,9 @@ fn set_checked(
 fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     ex.core.engine.reset_stats();
     ex.core.stats.reset();
+    if let Some(store) = ex.core.tier.store() {
+        store.reset_stats();
+    }
     ex.core.observer.reset_slots();
     ex.core.shard.commits.reset();
     ex.replicas.reset_stats();

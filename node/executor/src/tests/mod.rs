@@ -54,6 +54,7 @@ mod session;
 mod shared_settings;
 mod snapshot;
 mod suspects;
+mod tiering;
 mod unauthenticated;
 mod waiting;
 

@@ -97,6 +97,7 @@ mod status_page;
 mod steady;
 mod succession;
 mod synced;
+mod tiering;
 mod tiering_durable;
 mod tls;
 mod tools;

@@ -542,6 +542,7 @@ impl Persistence {
                     let put = self.put_keys(core, may_be_copy, &mut batch, reload.merge);
                     put.map_err(|e| tracing::error!("{e}"))?;
                     input.give_back(batch);
+                    core.spill_blocking();
                 }
                 Loaded::Expect { db, slot, keys } => {
                     while core.engine.load_reserve(db, slot, keys) {}

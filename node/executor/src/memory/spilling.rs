@@ -1,0 +1,253 @@
+//! `maxmemory` with tiering: decides in each turn whether the store spills or drains, and whether
+//! writes wait for it. Eviction starts only when the store cannot make room.
+
+use super::eviction::counted_bytes;
+use crate::connection::Wait;
+use crate::core::Core;
+use crate::core::tier::TierState;
+use crate::executor::Executor;
+use holdfast_config::{Config, SetError};
+use holdfast_engine::tier::SpillLimits;
+use holdfast_store::{Mode, Settings, Store, Verdict};
+use tracing::{info, warn};
+
+const ENABLED: &str = "ext-storage-enabled";
+/// At the capacity, eviction frees this fraction of it or of the memory, whichever is less. Writes
+/// would otherwise wait for one tiny segment after another.
+const EVICTION_DIVISOR: u64 = 32;
+/// Minimum interval between warnings that the storage is full.
+const WARN_MS: u64 = 60_000;
+
+/// The progress of spilling.
+#[derive(Debug, Default)]
+pub(crate) struct Spilling {
+    /// Whether the store has more work that needs no waiting.
+    is_busy: bool,
+    /// Whether the data exceeded the limit after the last step.
+    is_over: bool,
+    /// How often draining has run out of memory. Decoded values can be much larger than their
+    /// records, so each failure doubles the estimate.
+    failed_drains: u32,
+    next_warning_ms: u64,
+    /// The store for the separate engine of a full sync.
+    loader: Option<Store>,
+}
+
+impl Spilling {
+    pub fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    /// Returns whether memory waits to be freed, and not because of the disk.
+    pub fn is_behind(&self) -> bool {
+        self.is_busy && self.is_over
+    }
+}
+
+/// Returns the most data that fits into memory with the given `maxmemory`.
+fn usable_bytes(ex: &Executor, max: u64) -> u64 {
+    let usable = ex.memory.cache_bytes_max.unwrap_or(u64::MAX);
+    if max == 0 { usable } else { usable.min(max) }
+}
+
+/// Estimates the memory that the cold values would take.
+fn bytes_to_drain(core: &Core) -> u64 {
+    let bytes = core.engine.tier_stats().cold_bytes;
+    bytes + bytes / 8
+}
+
+/// Checks a `CONFIG SET` that turns tiering on or off. A replicated change cannot be refused, so a
+/// node with less memory continues to spill.
+pub(crate) fn check_switch(ex: &mut Executor, new: &Config) -> Result<(), SetError> {
+    let result = match (ex.core.config.yes(ENABLED), new.yes(ENABLED)) {
+        (false, true) => ex.core.open_plain_store(),
+        (true, false) if ex.core.engine.has_cold() => {
+            let needed = counted_bytes(ex) + bytes_to_drain(&ex.core);
+            match usable_bytes(ex, new.maxmemory_bytes()) {
+                usable if needed > usable => Err(format!(
+                    "the data needs about {needed} bytes of memory, but the limit is {usable}. \
+                     Raise 'maxmemory' or delete keys first"
+                )),
+                _ => Ok(()),
+            }
+        }
+        _ => Ok(()),
+    };
+    result.map_err(|reason| SetError::Refused {
+        name: ENABLED.into(),
+        reason,
+    })
+}
+
+/// Takes in the directives and the host's memory limit.
+pub(crate) fn configure(ex: &mut Executor) {
+    let is_enabled = (ex.core.config.yes(ENABLED) || ex.core.tier.is_eager) && ex.core.holds_keys();
+    if is_enabled && !ex.core.tier.is_enabled {
+        ex.memory.watch(&ex.core);
+    }
+    let max = match ex.core.settings.memory_bytes_max {
+        0 if is_enabled => ex.memory.process_limit() / 2,
+        max => max,
+    };
+    let settings = Settings {
+        mode: if is_enabled { Mode::Spill } else { Mode::Hold },
+        memory_bytes: usable_bytes(ex, max),
+        capacity_bytes: ex.core.config.size("ext-storage-capacity") as u64,
+        limits: SpillLimits::new(ex.core.config.size("ext-storage-max-spill-size")),
+    };
+    if is_enabled || settings.memory_bytes > ex.core.tier.settings.memory_bytes {
+        ex.memory.spilling.failed_drains = 0;
+    }
+    (ex.core.tier.is_enabled, ex.core.tier.settings) = (is_enabled, settings);
+    if is_enabled || ex.core.tier.is_active || ex.core.engine.has_locations() {
+        let used = measure(ex);
+        plan(ex, used);
+        review(ex, used);
+    }
+}
+
+/// Returns the memory that counts against the limit. Far below it, an upper bound is enough.
+fn measure(ex: &mut Executor) -> u64 {
+    let (used, tier) = (ex.core.used_memory(), &ex.core.tier);
+    let counted = match tier.is_enabled && used < tier.settings.memory_bytes / 2 {
+        true => used,
+        false => counted_bytes(ex),
+    };
+    ex.core.tier.exempt_bytes = used.saturating_sub(counted);
+    counted
+}
+
+/// Chooses the store's settings.
+fn plan(ex: &mut Executor, used: u64) {
+    let mut settings = ex.core.tier.settings;
+    settings.mode = match () {
+        () if ex.core.may_spill() => Mode::Spill,
+        () if !ex.core.engine.has_locations() => Mode::Hold,
+        () if !is_catching_up(&ex.core) && can_drain(ex, used) => Mode::Drain,
+        () => Mode::Spill,
+    };
+    // These nodes cannot refuse data.
+    if ex.core.role().is_copy() || ex.persist.is_loading() {
+        settings.capacity_bytes = 0;
+    }
+    ex.core.tier.is_active = ex.core.tier.is_enabled || settings.mode != Mode::Hold;
+    if let Some(store) = ex.core.tier.store_mut() {
+        store.settings = settings;
+    }
+}
+
+/// A new member can receive cold values before the directives that enable tiering.
+fn is_catching_up(core: &Core) -> bool {
+    core.shard.catches_up || !core.shard.journal.is_whole()
+}
+
+fn can_drain(ex: &mut Executor, used: u64) -> bool {
+    let (core, failures) = (&ex.core, &mut ex.memory.spilling.failed_drains);
+    let room = core.tier.settings.memory_bytes.saturating_sub(used);
+    if (core.tier.store()).is_none_or(|it| it.settings.mode != Mode::Drain) {
+        return bytes_to_drain(core).saturating_mul(2u64.saturating_pow(*failures)) <= room;
+    }
+    let fits = core.engine.tier_stats().cold_bytes <= room;
+    *failures += u32::from(!fits);
+    fits
+}
+
+/// Publishes the state, and wakes the writes that no longer have to wait.
+fn review(ex: &mut Executor, used: u64) {
+    let (core, spilling) = (&mut ex.core, &mut ex.memory.spilling);
+    spilling.is_over = used > core.tier.settings.memory_bytes;
+    spilling.is_busy &= core.tier.is_active;
+    let (verdict, is_over) = (core.tier.verdict(&core.engine), spilling.is_over);
+    core.tier.holds_writes = is_over && verdict == Some(Verdict::Progressing);
+    core.tier.is_disk_full = is_over && verdict == Some(Verdict::DiskFull);
+    if !core.tier.holds_writes {
+        core.wake(Wait::Spill);
+    }
+    let state = match verdict {
+        _ if !core.tier.is_active => TierState::Off,
+        Some(Verdict::AtCapacity | Verdict::DiskFull) => TierState::Full,
+        _ if !core.tier.is_enabled => TierState::Draining,
+        _ if !core.may_spill() => TierState::WaitingForUpgrade,
+        _ => TierState::On,
+    };
+    if std::mem::replace(&mut core.tier.state, state) != state && state == TierState::Off {
+        info!("Tiering is off, and all values are in memory");
+    }
+    let spills = (core.tier.store()).is_some_and(|it| it.settings.mode == Mode::Spill);
+    let warning = match state {
+        TierState::Full if core.tier.is_disk_full => "the disk is full or failing",
+        TierState::Draining if spills && !is_catching_up(core) => {
+            "it is disabled, but the data does not fit into memory"
+        }
+        _ => return,
+    };
+    if core.now.mono_ms() >= spilling.next_warning_ms {
+        spilling.next_warning_ms = core.now.mono_ms() + WARN_MS;
+        warn!("Tiering needs attention: {warning}");
+    }
+}
+
+/// Lets the store spill, free and clean for one time slice.
+pub(crate) fn step(ex: &mut Executor) {
+    if !ex.persist.is_loading() {
+        ex.memory.spilling.loader = None;
+    }
+    let before = measure(ex);
+    plan(ex, before);
+    step_store(ex, before);
+    let (used, limit) = (measure(ex), ex.core.tier.settings.memory_bytes);
+    if before > limit && used <= limit {
+        // The store gives up unless it sees its success before the next writes undo it.
+        step_store(ex, used);
+    }
+    review(ex, used);
+}
+
+fn step_store(ex: &mut Executor, used: u64) {
+    let (now_ms, core) = (ex.core.now.mono_ms(), &mut ex.core);
+    let store = core.tier.store.as_mut();
+    let is_busy = store.is_some_and(|it| it.step(&mut core.engine, used, now_ms));
+    ex.memory.spilling.is_busy = is_busy;
+}
+
+/// Returns whether a write must wait for [`Wait::Spill`], given the earlier writes of this turn.
+pub(crate) fn holds_writes(ex: &mut Executor) -> bool {
+    let limit = ex.core.tier.settings.memory_bytes;
+    if !ex.core.tier.holds_writes
+        && ex.core.used_memory() > limit
+        && counted_bytes(ex) > limit
+        && ex.core.tier.makes_room(&ex.core.engine)
+    {
+        (ex.core.tier.holds_writes, ex.memory.spilling.is_busy) = (true, true);
+    }
+    ex.core.tier.holds_writes
+}
+
+/// Spills the separate engine of a full sync, and returns whether loading must pause.
+pub(crate) fn holds_load(ex: &mut Executor) -> bool {
+    let load = ex.persist.loading().and_then(|it| it.sync_load());
+    if !load.is_some_and(|it| it.is_separate) {
+        return holds_writes(ex);
+    }
+    if ex.memory.spilling.loader.is_none() {
+        ex.memory.spilling.loader = ex.core.loader_store();
+    }
+    // The data that is still being served has a limit of its own.
+    ex.persist.exchange_engines(&mut ex.core);
+    let (used, now_ms) = (counted_bytes(ex), ex.core.now.mono_ms());
+    let holds = ex.memory.spilling.loader.as_mut().is_some_and(|store| {
+        store.step(&mut ex.core.engine, used, now_ms);
+        store.settings.mode == Mode::Spill
+            && used > store.settings.memory_bytes
+            && store.verdict(&ex.core.engine) == Verdict::Progressing
+    });
+    ex.persist.exchange_engines(&mut ex.core);
+    holds
+}
+
+/// If the capacity is used up, returns how many bytes of memory and disk an eviction should free.
+pub(super) fn bytes_to_evict(core: &Core) -> Option<u64> {
+    let settings = &core.tier.settings;
+    (core.tier.verdict(&core.engine) == Some(Verdict::AtCapacity))
+        .then(|| 1 + settings.capacity_bytes.min(settings.memory_bytes) / EVICTION_DIVISOR)
+}

@@ -1,0 +1,316 @@
+//! Tests how commands wait for cold values and for spilling, on a disk in memory.
+
+use super::Test;
+use crate::connection::ConnId;
+use crate::core::host::Host;
+use crate::executor::{TierIo, TierState, TierStats};
+use crate::settings::config_command::set_directives;
+use holdfast_raft_log::disk::MemDisk;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Its used memory is that of the engine's entries.
+struct DiskHost(Arc<MemDisk>);
+
+impl Host for DiskHost {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+
+    fn tier_io(&self) -> Option<TierIo> {
+        Some(TierIo {
+            disk: self.0.clone(),
+            wake: Arc::new(|| ()),
+        })
+    }
+}
+
+struct Node {
+    t: Test,
+    disk: Arc<MemDisk>,
+    admin: ConnId,
+}
+
+fn value(n: usize) -> String {
+    format!("{n:0200}")
+}
+
+fn bulk(n: usize) -> String {
+    format!("$200\n{}\n", value(n))
+}
+
+impl Node {
+    /// Creates a node whose memory holds about 400 values.
+    fn new() -> Node {
+        let directives = [("enable-debug-command", "yes"), ("maxmemory", "100000")];
+        let (mut t, disk) = (Test::with(false, &directives), Arc::new(MemDisk::new()));
+        t.ex.core.host = Box::new(DiskHost(disk.clone()));
+        let admin = t.connect();
+        let mut node = Node { t, disk, admin };
+        node.ok("CONFIG SET ext-storage-enabled yes");
+        node
+    }
+
+    fn with_cold(keys: usize) -> Node {
+        let mut node = Node::new();
+        node.fill(0..keys);
+        node.ok("DEBUG EXT-STORAGE SPILL");
+        assert_eq!(node.stats().cold_keys, keys as u64);
+        node
+    }
+
+    fn stats(&self) -> TierStats {
+        self.t.ex.tier_stats()
+    }
+
+    #[track_caller]
+    fn until(&mut self, mut is_done: impl FnMut(&mut Node) -> bool) {
+        for _ in 0..10_000 {
+            if is_done(self) {
+                return;
+            }
+            self.t.pass(10);
+        }
+        panic!("no progress: {:?}", self.stats());
+    }
+
+    /// Sends commands on a new connection.
+    fn begin(&mut self, lines: &str) -> ConnId {
+        let id = self.t.connect();
+        self.t.send(id, lines);
+        id
+    }
+
+    fn replies(&mut self, id: ConnId) -> String {
+        self.until(|it| it.t.ex.core.conns[id].is_ready());
+        self.t.read(id)
+    }
+
+    fn ask(&mut self, lines: &str) -> String {
+        self.t.send(self.admin, &format!("{lines}\n"));
+        self.replies(self.admin)
+    }
+
+    #[track_caller]
+    fn ok(&mut self, line: &str) {
+        assert_eq!(self.ask(line), "+OK\n");
+    }
+
+    fn set(&mut self, n: usize) -> String {
+        self.ask(&format!("SET {n} {}", value(n)))
+    }
+
+    fn fill(&mut self, keys: Range<usize>) {
+        keys.for_each(|n| assert_eq!(self.set(n), "+OK\n", "{n}"));
+    }
+
+    /// Returns the number of keys that fit.
+    fn fill_up(&mut self) -> usize {
+        let refused = (0..20_000).find(|n| self.set(*n).starts_with("-OOM"));
+        refused.expect("a write is refused")
+    }
+
+    fn verify(&mut self, keys: Range<usize>) {
+        keys.for_each(|n| assert_eq!(self.ask(&format!("GET {n}")), bulk(n)));
+    }
+}
+
+#[test]
+fn a_pipeline_reads_in_parallel_and_delays_only_its_client() {
+    let mut node = Node::with_cold(20);
+    node.verify(0..1);
+    node.disk.hold_reads(true);
+    let reader = node.begin(&String::from_iter((1..17).map(|n| format!("GET {n}\n"))));
+    assert_eq!(node.t.ex.core.tier.store().unwrap().pending_reads(), 16);
+    node.verify(0..1);
+    let replies = node.ask("TYPE 17\nEXPIRE 17 99\nDEL 18\nSET 19 x");
+    assert_eq!(replies, "+string\n:1\n:1\n+OK\n");
+    assert_eq!(node.stats().waiting_clients, 1);
+    node.disk.hold_reads(false);
+    assert_eq!(node.replies(reader), String::from_iter((1..17).map(bulk)));
+    let stats = node.stats();
+    assert_eq!((stats.reads, stats.sync_reads), (17, 0));
+    assert_eq!(stats.waiting_clients, 0);
+}
+
+#[test]
+fn a_fetch_does_not_undo_a_later_write() {
+    for (write, reply) in [("SET 0 x", "$1\nx\n"), ("FLUSHALL", "$-1\n")] {
+        let mut node = Node::with_cold(2);
+        node.disk.hold_reads(true);
+        let (gone, reader) = (node.begin("GET 0\n"), node.begin("GET 0\n"));
+        node.t.ex.on_closed(gone);
+        node.ok(write);
+        node.disk.hold_reads(false);
+        assert_eq!(node.replies(reader), reply);
+    }
+}
+
+#[test]
+fn only_undeclared_keys_are_read_synchronously() {
+    let mut node = Node::with_cold(3);
+    node.ok("SWAPDB 0 1");
+    let replies = node.ask("MULTI\nSELECT 1\nSTRLEN 0\nEXEC");
+    assert!(replies.ends_with("*2\n+OK\n:200\n"), "{replies}");
+    let script = "EVAL \"return redis.call('GET', KEYS[1] or '2')\"";
+    assert_eq!(node.ask(&format!("{script} 1 1")), bulk(1));
+    assert_eq!(node.stats().sync_reads, 0);
+    assert_eq!(node.ask(&format!("{script} 0")), bulk(2));
+    assert_eq!(node.stats().sync_reads, 1);
+}
+
+#[test]
+fn commands_that_exceed_the_memory_and_the_budget_take_turns() {
+    let mut node = Node::with_cold(1600);
+    let keys = String::from_iter((0..1600).map(|n| format!(" {n}")));
+    let expected = format!("*1600\n{}", String::from_iter((0..1600).map(bulk)));
+    node.disk.hold_reads(true);
+    let readers = [(); 3].map(|()| node.begin(&format!("MGET{keys}\n")));
+    node.disk.hold_reads(false);
+    for reader in readers {
+        assert!(node.replies(reader) == expected);
+    }
+    assert_eq!(node.stats().sync_reads, 0);
+}
+
+#[test]
+fn a_slow_disk_delays_only_writers() {
+    let mut node = Node::new();
+    node.ok("CONFIG SET maxmemory-policy allkeys-lru");
+    node.disk.hold_syncs(true);
+    let writes = (0..1000).map(|n| format!("SET {n} {}\n", value(n)));
+    let writer = node.t.connect();
+    writes.for_each(|it| node.t.send(writer, &it));
+    assert_eq!(node.stats().waiting_clients, 1);
+    node.verify(0..2);
+    assert_eq!(node.ask("DEL 0\nGETDEL 1"), format!(":1\n{}", bulk(1)));
+    node.disk.hold_syncs(false);
+    assert_eq!(node.replies(writer), "+OK\n".repeat(1000));
+    assert_eq!(node.ask("DBSIZE"), ":998\n");
+    node.verify(2..1000);
+}
+
+#[test]
+fn keys_that_are_flushed_or_expire_during_a_spill_stay_deleted() {
+    for flushes in [true, false] {
+        let mut node = Node::new();
+        node.ok("CONFIG SET maxmemory 0");
+        (0..600).for_each(|n| node.ok(&format!("SET {n} {} EX 50", value(n))));
+        node.disk.hold_syncs(true);
+        node.ok("CONFIG SET maxmemory 100000");
+        node.until(|it| it.stats().cached_keys > 0);
+        match flushes {
+            true => node.ok("FLUSHALL ASYNC"),
+            false => node.t.pass(50_001),
+        }
+        node.until(|it| it.stats().live_bytes == 0);
+        node.disk.hold_syncs(false);
+        node.t.drive(20, 100);
+        node.until(|it| it.stats().disk_bytes == 0);
+        assert_eq!(node.ask("DBSIZE"), ":0\n");
+    }
+}
+
+#[test]
+fn full_storage_allows_reads_and_deletions_and_recovers() {
+    for is_disk in [true, false] {
+        let mut node = Node::with_cold(300);
+        match is_disk {
+            true => node.disk.set_capacity(Some(200_000)),
+            false => node.ok("CONFIG SET ext-storage-capacity 200000"),
+        }
+        let keys = node.fill_up();
+        assert_eq!(node.stats().state, TierState::Full);
+        node.verify(0..keys);
+        (0..keys).for_each(|n| assert_eq!(node.ask(&format!("DEL {n}")), ":1\n"));
+        node.until(|it| it.stats().disk_bytes == 0 && it.stats().state == TierState::On);
+        (0..600).for_each(|n| node.until(|it| it.set(n) == "+OK\n"));
+    }
+}
+
+#[test]
+fn a_cache_evicts_only_at_the_capacity() {
+    let mut node = Node::new();
+    node.ok("CONFIG SET ext-storage-capacity 200000 maxmemory-policy allkeys-random");
+    node.fill(0..800);
+    assert_eq!(node.ask("DBSIZE"), ":800\n");
+    node.fill(800..3000);
+    assert!((800..1500).contains(&node.t.ex.core.engine.dbsize(0)));
+}
+
+#[test]
+fn writes_are_refused_when_keys_alone_fill_the_memory() {
+    let mut node = Node::new();
+    let keys = node.fill_up();
+    assert!(keys > 1500, "{keys}");
+    node.verify(0..10);
+    node.until(|it| !it.t.ex.memory.spilling.is_busy());
+    node.ok("FLUSHALL");
+    node.fill(0..10);
+}
+
+#[test]
+fn an_unreadable_value_fails_its_whole_transaction() {
+    let mut node = Node::with_cold(2);
+    node.disk.hold_reads(true);
+    assert!(node.ask("GET 1").starts_with("-IOERR"));
+    node.disk.hold_reads(false);
+    node.verify(1..2);
+    for path in node.disk.files() {
+        node.disk.set_content(&path, vec![0; 1000]);
+    }
+    assert!(node.ask("GET 0").starts_with("-IOERR"));
+    assert!(node.ask("DEBUG DIGEST").starts_with("-IOERR"));
+    let replies = node.ask("MULTI\nSET new 1\nAPPEND 0 x\nEXEC");
+    assert!(replies.contains("-EXECABORT"), "{replies}");
+    assert_eq!(node.ask("EXISTS new\nDEL 0"), ":0\n:1\n");
+}
+
+#[test]
+fn tiering_ends_only_when_the_data_fits() {
+    let mut node = Node::with_cold(1000);
+    let refusal = node.ask("CONFIG SET ext-storage-enabled no");
+    assert!(refusal.contains("the data needs about"), "{refusal}");
+    // A node with more memory has accepted the change.
+    set_directives(&mut node.t.ex, &[("ext-storage-enabled", "no")], None).unwrap();
+    node.verify(0..1000);
+    assert_eq!(node.stats().state, TierState::Draining);
+    node.until(|it| it.t.ex.core.used_memory() <= 100_000);
+    node.ok("CONFIG SET maxmemory 1mb");
+    node.until(|it| it.stats().state == TierState::Off && it.stats().disk_bytes == 0);
+    node.verify(0..1000);
+}
+
+#[test]
+fn nothing_spills_before_the_upgrade_is_finalized() {
+    let mut node = Node::new();
+    node.t.ex.core.finalized = holdfast_shard::finalized::Finalized::new(false);
+    let keys = node.fill_up();
+    assert_eq!(node.stats().state, TierState::WaitingForUpgrade);
+    assert_eq!(node.stats().spilled_values, 0);
+    node.t.ex.core.finalized = Default::default();
+    node.t.pass(1);
+    node.fill(keys..2 * keys);
+}
+
+#[test]
+fn a_new_index_fetches_its_documents() {
+    let mut node = Node::new();
+    node.ok("DEBUG EXT-STORAGE EAGER 1");
+    assert_eq!(node.ask("HSET d1 n 1\nHSET d2 n 2"), ":1\n:1\n");
+    assert_eq!(node.stats().cold_keys, 2);
+    node.ok("FT.CREATE i PREFIX 1 d SCHEMA n NUMERIC");
+    assert_eq!(node.ask("FT.SEARCH i * LIMIT 0 0"), "*1\n:2\n");
+    assert_eq!((node.stats().cold_keys, node.stats().sync_reads), (0, 0));
+}
