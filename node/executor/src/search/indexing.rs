@@ -98,6 +98,9 @@ impl Indexing {
         } else {
             self.is_busy |= core.engine.tidy_derived();
         }
+        // Cold documents are unfinished work too, but their arrival starts the next turn.
+        let has_more =
+            has_more || core.engine.has_cold() && !core.engine.derived_cold_needs().is_empty();
         self.is_building = has_more && core.engine.derived_is_building(core.now.unix_ms());
         let has_caught_up = !has_more && !has_queries || was_backlogged && !self.is_backlogged();
         let is_due = |at_ms: &mut u64| has_caught_up || *at_ms <= core.now.mono_ms();

@@ -14,12 +14,9 @@ pub(crate) use fetches::{Fetches, can_start_fetches, finish_fetches, start_fetch
 pub(crate) use stages::{await_room, waits_for_values};
 pub use stats::TierStats;
 
-use crate::core::tier::{fetch_cost, record_id};
+use crate::core::tier::record_id;
 use crate::executor::Executor;
 use crate::memory::spilling;
-
-/// A document is read only if the host has this many times its record's size to spare.
-const DOCUMENT_ROOM_FACTOR: u64 = 16;
 
 /// Does this turn's spilling. Runs after the fetched values have been used and unpinned.
 pub(crate) fn spill(ex: &mut Executor) {
@@ -61,13 +58,12 @@ pub(crate) fn on_new_engine(ex: &mut Executor) {
 /// Reads the cold documents that search indexes wait for.
 fn fetch_documents(ex: &mut Executor) {
     let core = &mut ex.core;
-    let (bytes_max, room) = (core.tier.fetch_bytes_max() / 2, core.host.memory_room());
+    let bytes_max = core.tier.fetch_bytes_max() / 2;
     let Some(store) = &mut core.tier.store else {
         return;
     };
     for key in core.engine.derived_cold_needs() {
-        let pending = store.pending_read_bytes();
-        if pending >= bytes_max || (pending + fetch_cost(&key)) * DOCUMENT_ROOM_FACTOR > room {
+        if store.pending_read_bytes() >= bytes_max {
             return;
         }
         if !core.tier.unreadable.contains(&record_id(&key)) {
