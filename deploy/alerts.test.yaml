@@ -122,3 +122,51 @@ tests:
         eval_time: 8m
         exp_samples:
           - {labels: '{alertname="HoldfastBackupIsNotRunning",instance="missing"}', value: 1}
+  - name: with tiering, full memory fires an alert only if writes fail
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_used_memory{instance="untiered"}', values: "990x10"}
+      - {series: 'holdfast_maxmemory{instance="untiered"}', values: "1000x10"}
+      - {series: 'holdfast_ext_storage_state{instance="untiered",state="off"}', values: "1x10"}
+      - {series: 'holdfast_used_memory{instance="spilling"}', values: "990x10"}
+      - {series: 'holdfast_maxmemory{instance="spilling"}', values: "1000x10"}
+      - {series: 'holdfast_ext_storage_state{instance="spilling",state="on"}', values: "1x10"}
+      - {series: 'holdfast_used_memory{instance="stuck"}', values: "990x10"}
+      - {series: 'holdfast_maxmemory{instance="stuck"}', values: "1000x10"}
+      - {series: 'holdfast_ext_storage_state{instance="stuck",state="on"}', values: "1x10"}
+      - {series: 'holdfast_errors_total{instance="stuck",error="OOM"}', values: "0+5x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="HoldfastMemoryIsFull",instance="untiered"}', value: 1}
+          - {labels: '{alertname="HoldfastMemoryIsFull",instance="stuck"}', value: 1}
+  - name: a lack of space for cold values fires an alert
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ext_storage_live_bytes{instance="nearly"}', values: "950x10"}
+      - {series: 'holdfast_ext_storage_capacity_bytes{instance="nearly"}', values: "1000x10"}
+      - {series: 'holdfast_ext_storage_live_bytes{instance="roomy"}', values: "950x10"}
+      - {series: 'holdfast_ext_storage_capacity_bytes{instance="roomy"}', values: "2000x10"}
+      - {series: 'holdfast_ext_storage_live_bytes{instance="unknown"}', values: "950x10"}
+      - {series: 'holdfast_ext_storage_capacity_bytes{instance="unknown"}', values: "0x10"}
+      - {series: 'holdfast_ext_storage_state{instance="full",state="full"}', values: "1x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="HoldfastTieringIsFull",instance="nearly"}', value: 1}
+          - {labels: '{alertname="HoldfastTieringIsFull",instance="full"}', value: 1}
+  - name: unreadable values fire an alert unless they are repaired
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ext_storage_damaged_values{instance="durable"}', values: "1x10"}
+      - {series: 'holdfast_ext_storage_read_errors{instance="plain"}', values: "0+1x10"}
+      - {series: 'holdfast_ext_storage_read_errors{instance="repaired"}', values: "0+1x10"}
+      - {series: 'holdfast_ext_storage_repaired_values{instance="repaired"}', values: "0+1x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="HoldfastColdValuesAreUnreadable",instance="durable"}', value: 1}
+          - {labels: '{alertname="HoldfastColdValuesAreUnreadable",instance="plain"}', value: 1}

@@ -50,6 +50,8 @@ config:
   # A share of resources.limits.memory, or a size such as 512mb. From 16mb to 90% of the limit.
   maxmemory: 75%
   durability-min-voters: 3
+  # Moves cold values to the volume above maxmemory. For the sizes, see docs/tiering.md.
+  # ext-storage-enabled: true
 
 # For each pod, including witnesses. A CPU limit adds latency.
 resources:

@@ -502,7 +502,9 @@ impl Cluster {
         let own = log.and_then(|log| log.members.iter().find(|it| it.id == id));
         match own.map_or(&report.condition, |it| &it.condition) {
             // A node whose data differs still votes, and can take over.
-            Reported::Known(Condition::Ready | Condition::Diverged) => member.condition.clone(),
+            Reported::Known(Condition::Ready | Condition::DamagedValues | Condition::Diverged) => {
+                member.condition.clone()
+            }
             other => other.clone(),
         }
     }

@@ -189,3 +189,20 @@ impl World {
         }
     }
 }
+
+/// Gives a node 100 MiB of data in its full memory, and 900 MiB on a disk with a capacity of 4 GiB.
+pub(crate) fn fill_tiered(report: &mut NodeReport) {
+    let usage = &mut report.usage;
+    (usage.keys, usage.maxmemory_bytes) = (1, 100 << 20);
+    (usage.memory_bytes, usage.dataset_bytes) = (100 << 20, 100 << 20);
+    (usage.cold_bytes, usage.unspillable_bytes) = (900 << 20, 30 << 20);
+    (usage.disk_bytes, usage.disk_available_bytes) = (6 << 30, 4 << 30);
+    usage.segment_bytes = 1 << 30;
+    usage.tiering = Some(crate::report::Tiering {
+        state: "on".into(),
+        is_shared: true,
+        live_bytes: 900 << 20,
+        capacity_bytes: 4 << 30,
+        damaged_values: 0,
+    });
+}

@@ -263,7 +263,16 @@ pub struct Usage {
     pub memory_room_bytes: Option<u64>,
     /// The part of `memory_bytes` that does not count against `maxmemory`, such as log buffers.
     pub uncounted_bytes: u64,
-    /// An estimate of what `maxmemory-policy` allows the node to evict. `None` if it is unknown.
+    /// The values that are only on disk.
+    pub cold_bytes: u64,
+    /// The size of all segments. A new member receives them before it enables tiering.
+    pub segment_bytes: u64,
+    /// An estimate of the memory that tiering cannot free. Without tiering, it covers only keys.
+    pub unspillable_bytes: u64,
+    /// `None` if tiering is off.
+    pub tiering: Option<Tiering>,
+    /// An estimate of what `maxmemory-policy` allows the node to evict, including cold values.
+    /// `None` if it is unknown.
     pub evictable_bytes: Option<u64>,
     /// `evicted_keys`, or 0 if unknown.
     pub evicted_keys: u64,
@@ -278,15 +287,55 @@ pub struct Usage {
     pub commit_us: u64,
 }
 
+/// Fields of `INFO ext_storage`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tiering {
+    pub state: String,
+    /// Whether `ext-storage-enabled` has a replicated value, which new nodes receive.
+    pub is_shared: bool,
+    pub live_bytes: u64,
+    /// 0 if unknown.
+    pub capacity_bytes: u64,
+    pub damaged_values: u64,
+}
+
 impl Usage {
+    /// Returns the state of tiering if it is enabled and has taken effect.
+    pub fn active_tiering(&self) -> Option<&Tiering> {
+        self.tiering
+            .as_ref()
+            .filter(|it| matches!(it.state.as_str(), "on" | "full"))
+    }
+
+    /// Returns the size of the keys and values, in memory and on disk.
+    pub fn data_bytes(&self) -> u64 {
+        self.dataset_bytes.min(self.counted_bytes()) + self.cold_bytes
+    }
+
+    /// Returns the fraction of the data that `bytes` are.
+    pub(crate) fn share(&self, bytes: u64) -> f64 {
+        (bytes as f64 / self.data_bytes().max(1) as f64).min(1.0)
+    }
+
+    /// Returns how much of `bytes`, a part of the data, would remain after all possible evictions.
+    pub(crate) fn after_evictions(&self, bytes: u64) -> u64 {
+        (bytes as f64 * (1.0 - self.share(self.evictable_bytes.unwrap_or(0)))) as u64
+    }
+
+    /// Returns what would count against `maxmemory` without tiering.
+    pub fn total_bytes(&self) -> u64 {
+        self.counted_bytes() + self.cold_bytes
+    }
+
     /// Returns the memory that counts against `maxmemory`.
     pub fn counted_bytes(&self) -> u64 {
         self.memory_bytes.saturating_sub(self.uncounted_bytes)
     }
 
-    /// Returns the memory that would still count after all possible evictions.
+    /// Returns what would remain of [`Self::total_bytes`] after all possible evictions.
     pub fn unevictable_bytes(&self) -> u64 {
-        self.counted_bytes()
+        self.total_bytes()
             .saturating_sub(self.evictable_bytes.unwrap_or(0))
     }
 }

@@ -14,6 +14,7 @@ mod shards;
 mod system;
 #[cfg(test)]
 mod tests;
+mod tiering;
 mod unlisted;
 
 use crate::cluster::{Cluster, Shard, short_id};
@@ -169,6 +170,8 @@ pub struct NodeStatus {
     pub lag: Option<u64>,
     /// The used share of `maxmemory` as eviction counts it, or of the host's limit if greater.
     pub memory_percent: Option<u64>,
+    /// The used share of the capacity for cold values. `None` without tiering.
+    pub tiering_percent: Option<u64>,
     pub disk_percent: Option<u64>,
     /// Empty if it does not answer.
     pub version: String,

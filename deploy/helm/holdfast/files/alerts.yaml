@@ -149,9 +149,32 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: resident memory is above 90% of the limit of its container or machine"
+      # With tiering, full memory is normal as long as writes succeed.
       - alert: HoldfastMemoryIsFull
-        expr: holdfast_maxmemory > 0 and holdfast_used_memory > 0.95 * holdfast_maxmemory
+        expr: |
+          holdfast_maxmemory > 0 and holdfast_used_memory > 0.95 * holdfast_maxmemory
+          unless ignoring (state) (
+            holdfast_ext_storage_state{state=~"on|full"}
+            unless ignoring (state, error) rate(holdfast_errors_total{error="OOM"}[5m]) > 0
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: memory usage is above 95% of maxmemory"
+      - alert: HoldfastTieringIsFull
+        expr: |
+          sum without (state) (holdfast_ext_storage_state{state="full"})
+          or holdfast_ext_storage_live_bytes / (holdfast_ext_storage_capacity_bytes > 0) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the space for cold values is running out; check the disk and ext-storage-capacity"
+      # A plain node cannot repair values, and only counts the failed reads.
+      - alert: HoldfastColdValuesAreUnreadable
+        expr: |
+          holdfast_ext_storage_damaged_values > 0
+          or (rate(holdfast_ext_storage_read_errors[5m]) > 0 unless rate(holdfast_ext_storage_repaired_values[5m]) > 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: cold values cannot be read and have not been repaired; check the disk"

@@ -4,7 +4,7 @@ generates offered.txt, which has a line `directive NAME: KEYWORD...` for each di
 */}}
 {{- define "holdfast.checkDirectives" -}}
 {{- $managed := list
-  "dir|daemonize|durability|durable-nodes|witness(-nodes)?|(replica|slave)of|user|aclfile"
+  "dir|daemonize|durability|durable-nodes|witness(-nodes)?|(replica|slave)of|user|aclfile|ext-storage-path"
   "((cluster|metrics|raft|sentinel|tls)-)?port|(metrics-)?bind|cluster-(enabled|name)|(cluster|raft)-announce-.*"
   "(requirepass|(primary|master)(auth|user))(-file)?|tls-(auto-reload-interval|cluster|replication|(cert|key|ca-cert)-file)"
 }}
@@ -61,6 +61,17 @@ generates offered.txt, which has a line `directive NAME: KEYWORD...` for each di
   {{- fail (printf "config.maxmemory is %d bytes, but must be at least 16mb: check its unit, as in 75%% or 512mb, and resources.limits.memory" $bytes) }}
 {{- else if gt $bytes (div (mul $limit 90) 100) }}
   {{- fail (printf "config.maxmemory is %s, but cannot exceed 90%% of resources.limits.memory (%s)" $size .resources.limits.memory) }}
+{{- end }}
+{{- end }}
+
+{{/* Rejects a volume that is too small for the tiering settings. Takes the values. */}}
+{{- define "holdfast.checkTiering" -}}
+{{- $volume := include "holdfast.bytes" .persistence.size | int64 }}
+{{- $size := get .config "ext-storage-capacity" | default 0 | toJson | trimAll `"` }}
+{{- if not (regexMatch "^[0-9]+[kmg]?b?$" (lower $size)) }}
+  {{- fail (printf "config.ext-storage-capacity is %s, but must be 0 or a size such as 100gb" $size) }}
+{{- else if gt (include "holdfast.bytes" $size | int64) (div (mul $volume 80) 100) }}
+  {{- fail (printf "config.ext-storage-capacity is %s, but cannot exceed 80%% of persistence.size (%s): see docs/tiering.md" $size .persistence.size) }}
 {{- end }}
 {{- end }}
 

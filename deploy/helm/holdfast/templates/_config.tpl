@@ -39,8 +39,8 @@ tls-auto-reload-interval {{ int .Values.tls.reloadInterval }}
 metrics-bind * -::*
 {{- range $name, $value := .Values.config }}
 {{- if and (eq $name "save") (not $value) }}{{ $value = "" }}{{ end }}
-{{- /* The previous release rejects this directive, but reads the prefixed line as a comment. */}}
-{{- $prefix := ternary "#holdfast: " "" (eq $name "upgrade-finalize-seconds") }}
+{{- /* The previous release rejects these directives, but reads a prefixed line as a comment. */}}
+{{- $prefix := ternary "#holdfast: " "" (regexMatch "^(upgrade-finalize-seconds|ext-storage-.*)$" $name) }}
 {{- range ternary $value (list $value) (kindIs "slice" $value) }}
 {{- /* YAML reads `yes` as a boolean, and templates print large numbers with an exponent. */}}
 {{ $prefix }}{{ $name }} {{ if kindIs "bool" . }}{{ ternary "yes" "no" . }}{{ else if and . (kindIs "string" .) }}{{ . }}{{ else }}{{ toJson . }}{{ end }}

@@ -70,6 +70,7 @@
 {{- include "holdfast.checkRequests" .Values }}
 {{- include "holdfast.checkDirectives" . }}
 {{- include "holdfast.checkMaxmemory" .Values }}
+{{- include "holdfast.checkTiering" .Values }}
 
 {{- range include "holdfast.shards" . | fromYamlArray }}
 {{- range lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $name .suffix) | dig "spec" "volumeClaimTemplates" list }}

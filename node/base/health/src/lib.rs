@@ -39,6 +39,9 @@ conditions! {
     Ready = 0, "ready", "is ready";
     /// The node is ready, but has a damaged file that it has not replaced yet.
     Damaged = 5, "damaged", "has a damaged file";
+    /// The node serves, but has found no good copy of some cold values. This is not reported to the
+    /// log: all data nodes can be affected, and they must remain able to lead.
+    DamagedValues = 6, "damaged_values", "has damaged values without a good copy";
     /// The node serves, but its data differs from another data node's. This is not reported to the
     /// log: either copy may be the right one, so both must remain able to lead.
     Diverged = 7, "diverged", "has data that differs from another copy";
@@ -52,6 +55,8 @@ conditions! {
     Unlisted = 35, "unlisted", "is not listed in 'durable-nodes' and has no vote";
     /// The node is missing committed entries, or has not applied them.
     Behind = 40, "behind", "is catching up with its shard";
+    /// The node is a replica that exceeds `maxmemory`, because its disk takes no more cold values.
+    StorageFull = 42, "storage_full", "has no disk space for cold values";
     /// The node could not apply a write from an external primary or an append-only file.
     Incomplete = 45, "incomplete", "lacks writes that it could not apply";
     /// The node has an earlier release and has just started. Only derived by the tools.

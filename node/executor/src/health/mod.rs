@@ -66,8 +66,11 @@ impl Executor {
         match local.max(in_shard).max(catches_up).max(data) {
             // A new member can vote before it knows where to forward commands.
             Condition::Ready if is_server && !self.forwarding.knows_primary() => Condition::Joining,
-            // This is not reported to the log either.
+            // These are not reported to the log either.
             condition if self.copies.differs(&self.core) => condition.max(Condition::Diverged),
+            condition if self.snapshot.damage.unrepaired() > 0 => {
+                condition.max(Condition::DamagedValues)
+            }
             condition => condition,
         }
     }
@@ -121,6 +124,9 @@ fn local_condition(ex: &Executor) -> Condition {
         Condition::NoQuorum
     } else if ex.scripts.busy_text().is_some() {
         Condition::Busy
+    } else if core.tier.is_disk_full() && core.role().is_copy() && !core.leads() {
+        // A primary stays ready, so that clients can delete keys.
+        Condition::StorageFull
     } else if ex.indexing.is_incomplete() {
         Condition::Indexing
     } else {

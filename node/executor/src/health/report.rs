@@ -4,7 +4,7 @@
 use super::{leads_provisionally, shard_status};
 use crate::core::Core;
 use crate::core::control::{OwnReport, ReportTo, ToControl};
-use crate::executor::Executor;
+use crate::executor::{Executor, TierState, TierStats};
 use crate::health::reporting::log_report;
 use crate::memory::commands::Overview;
 use crate::replication::replica::Stage;
@@ -14,7 +14,7 @@ use crate::{acl, memory, settings};
 use holdfast_engine::catalog::Kind;
 use holdfast_ids::{ShardId, SlotRanges};
 use holdfast_planner::NodeReport;
-use holdfast_planner::report::{LogReport, Migration, Peer, Usage, join_address};
+use holdfast_planner::report::{LogReport, Migration, Peer, Tiering, Usage, join_address};
 use holdfast_raft_log::{Condition, GroupStatus, Leadership};
 use holdfast_slot_migration::ShardSlots;
 use std::time::Duration;
@@ -22,6 +22,8 @@ use tokio::sync::oneshot;
 
 /// How late the ping of a primary may be before its stream counts as stopped.
 const PING_GRACE_S: i64 = 5;
+/// The memory of a short key whose value is cold.
+const COLD_KEY_BYTES: u64 = 48;
 
 impl Executor {
     /// Returns what the executor knows. In a cluster or with a log, the node's ID may be empty
@@ -289,10 +291,25 @@ fn usage(ex: &Executor) -> Usage {
     };
     let evictable_share = evictable_keys.min(keys) as f64 / keys.max(1) as f64;
     let uncounted_bytes = memory::memory_limit(ex) - core.settings.memory_bytes_max;
-    let data_bytes = memory
-        .dataset()
-        .min(memory.used.saturating_sub(uncounted_bytes));
+    let (tier, counted_bytes) = (ex.tier_stats(), memory.used.saturating_sub(uncounted_bytes));
+    let data_bytes = memory.dataset().min(counted_bytes) + tier.cold_bytes;
     Usage {
+        cold_bytes: tier.cold_bytes,
+        segment_bytes: tier.disk_bytes,
+        unspillable_bytes: unspillable_bytes(core, &tier, keys, counted_bytes),
+        tiering: core.tier.is_active().then(|| Tiering {
+            state: tier.state.name().into(),
+            is_shared: acl::replicates_settings(ex)
+                && ex
+                    .shared_settings
+                    .state
+                    .map
+                    .get(b"ext-storage-enabled")
+                    .is_some(),
+            live_bytes: tier.live_bytes,
+            capacity_bytes: tier.capacity_bytes,
+            damaged_values: tier.damaged_values,
+        }),
         evicted_keys: core.engine.stats().evicted_keys,
         uptime_s: (core.now.mono_us - core.started().mono_us) / 1_000_000,
         keys,
@@ -314,4 +331,18 @@ fn usage(ex: &Executor) -> Usage {
         commits: commits.total(),
         commit_us: commits.sum_ns() / 1000,
     }
+}
+
+/// Estimates the memory that tiering cannot free. The figure is exact once spilling has given up.
+fn unspillable_bytes(core: &Core, tier: &TierStats, keys: u64, counted_bytes: u64) -> u64 {
+    let is_over = (1..counted_bytes).contains(&core.settings.memory_bytes_max);
+    if is_over && tier.state == TierState::On && !core.tier.makes_room(&core.engine) {
+        return counted_bytes;
+    }
+    let values = tier.resident_small_bytes
+        + tier.resident_large_bytes
+        + tier.resident_field_ttl_bytes
+        + tier.resident_indexed_bytes
+        + tier.resident_type_bytes;
+    counted_bytes.min(keys * COLD_KEY_BYTES + values)
 }

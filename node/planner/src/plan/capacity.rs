@@ -1,4 +1,5 @@
-//! Decides whether the target of a migration, a new member or a new primary has enough memory.
+//! Decides whether the target of a migration, a new member or a new primary has enough memory and,
+//! with tiering, disk space.
 //!
 //! A cache is normally full, and makes room by evicting its own keys. It cannot evict the keys of a
 //! running import, so each migration must be small compared with its `maxmemory`.
@@ -6,7 +7,7 @@
 use super::matching::{Matched, Wanted};
 use crate::cluster::{Node, Shard};
 use crate::compatibility::{self, Transfer};
-use crate::report::Usage;
+use crate::report::{Tiering, Usage};
 use crate::{NodeReport, Shape};
 
 /// The approximate size limit of one migration. It bounds the work that a failure discards, and the
@@ -15,6 +16,10 @@ const BATCH_BYTES: u64 = 256 << 20;
 /// The number of migrations that fit into a cache. This leaves room for slots that have grown since
 /// they were measured.
 const BATCHES_PER_CACHE: u64 = 8;
+/// The share of the free disk space that the store lets cold values fill.
+const LIVE_PERCENT_MAX: u64 = 80;
+/// Raising a limit is no remedy, because a busy cache fills up again.
+const ALLOW_EVICTION: &str = "To let the cache evict what does not fit, pass --allow-eviction";
 
 /// Returns the approximate size limit of one migration to `target`.
 pub(super) fn batch_bytes(target: &Wanted<'_>) -> u64 {
@@ -33,9 +38,10 @@ pub(super) fn overflow(
     bytes: u64,
 ) -> Option<String> {
     let from = matched.cluster.primary_report(source)?;
+    let unspillable = (bytes as f64 * from.usage.share(from.usage.unspillable_bytes)) as u64;
     target.data_nodes().filter(|_| bytes > 0).find_map(|node| {
         let usage = usage_after_joining(node.report.as_ref()?, from);
-        let shortage = shortage(&usage, bytes, matched.shape.may_evict)?;
+        let shortage = shortage(&usage, bytes, unspillable, matched.shape.may_evict)?;
         Some(format!("{} {shortage}", node.name))
     })
 }
@@ -53,25 +59,61 @@ pub(super) fn check_memory(node: &Node, primary: &Node, may_evict: bool) -> Resu
         return Ok(());
     };
     let own = usage_after_joining(report, from);
-    if node.peer.is_witness || from.usage.keys == 0 || limit(&own) >= limit(&from.usage) {
+    let has_same_memory = limit(&own) >= limit(&from.usage);
+    if node.peer.is_witness || from.usage.keys == 0 || has_same_memory && from.usage.cold_bytes == 0
+    {
         return Ok(());
     }
+    // A copy ignores `ext-storage-capacity`. It keeps spilling if it cannot drain.
+    let spills = own.active_tiering().is_some() || own.cold_bytes > 0;
+    let tiering = spills.then(|| Tiering {
+        state: "on".into(),
+        capacity_bytes: disk_capacity(&own),
+        ..Tiering::default()
+    });
     let filled = Usage {
+        tiering,
+        unspillable_bytes: if has_same_memory {
+            0
+        } else {
+            from.usage.unspillable_bytes
+        },
         maxmemory_bytes: own.maxmemory_bytes,
         system_memory_bytes: own.system_memory_bytes,
         memory_limit_bytes: own.memory_limit_bytes,
         evictable_bytes: from.usage.evictable_bytes.filter(|_| report.is_cache()),
         ..from.usage.clone()
     };
-    shortage(&filled, 0, may_evict).map_or(Ok(()), |it| Err(format!("{} {it}", node.name)))
+    shortage(&filled, 0, 0, may_evict).map_or(Ok(()), |it| Err(format!("{} {it}", node.name)))
 }
 
-/// Returns the node's usage, with the replicated `maxmemory` of `member` if that will raise its own.
+/// Returns the node's usage with the replicated settings of `member`: tiering, and `maxmemory` if
+/// that will raise its own or make it spill.
 fn usage_after_joining(node: &NodeReport, member: &NodeReport) -> Usage {
     let inherits =
         (node.is_maxmemory_shared, member.is_maxmemory_shared) == (Some(false), Some(true));
     let mut usage = node.usage.clone();
-    if inherits && limit(&usage) < limit(&member.usage) {
+    let shared = member.usage.active_tiering().filter(|it| it.is_shared);
+    // A node that has not joined may still wait for its first upgrade to be finalized.
+    let is_enabled = usage
+        .tiering
+        .as_ref()
+        .is_some_and(|it| it.state == "waiting-for-upgrade");
+    let will_spill = shared.is_some() && node.is_maxmemory_shared.is_some()
+        || is_enabled && member.usage.active_tiering().is_some();
+    if will_spill && usage.active_tiering().is_none() {
+        let configured = member
+            .settings
+            .get("ext-storage-capacity")
+            .and_then(|it| it.parse().ok());
+        let limits = [configured.unwrap_or(0), disk_capacity(&usage)].into_iter();
+        usage.tiering = Some(Tiering {
+            state: "on".into(),
+            capacity_bytes: limits.filter(|it| *it > 0).min().unwrap_or(0),
+            ..Tiering::default()
+        });
+    }
+    if inherits && (will_spill || limit(&usage) < limit(&member.usage)) {
         usage.maxmemory_bytes = member.usage.maxmemory_bytes;
     }
     usage
@@ -88,23 +130,67 @@ fn host_bytes(usage: &Usage) -> u64 {
     limits.filter(|it| *it > 0).min().unwrap_or(0)
 }
 
-fn shortage(usage: &Usage, bytes: u64, may_evict: bool) -> Option<String> {
-    let exceeds = |used: u64, limit: u64, what: &str, remedy: &str| {
-        (limit > 0 && used + bytes > limit).then(|| {
-            let (needed, limit) = ((used + bytes).div_ceil(1 << 20), limit >> 20);
-            format!("would need at least {needed} MiB, but {what} {limit} MiB. {remedy}")
-        })
+/// Estimates how many bytes of cold values a node's disk can hold, or returns 0 if unknown.
+fn disk_capacity(usage: &Usage) -> u64 {
+    let reported = usage.tiering.as_ref().map_or(0, |it| it.capacity_bytes);
+    let space = usage.disk_available_bytes + usage.segment_bytes;
+    match usage.disk_bytes {
+        0 => 0,
+        _ => (space / 100 * LIVE_PERCENT_MAX).max(reported).max(1),
+    }
+}
+
+fn exceeds(needed: u64, limit: u64, what: &str, remedy: &str) -> Option<String> {
+    (limit > 0 && needed > limit).then(|| {
+        let (needed, limit) = (needed.div_ceil(1 << 20), limit >> 20);
+        format!("would need at least {needed} MiB{what} {limit} MiB. {remedy}")
+    })
+}
+
+/// Returns what a node lacks for `bytes` more, of which `unspillable` must stay in memory.
+fn shortage(usage: &Usage, bytes: u64, unspillable: u64, may_evict: bool) -> Option<String> {
+    // `needed` is the size with and without evictions.
+    let check = |needed: [u64; 2], limit: u64, what: &str, remedy: &str| {
+        exceeds(needed[0], limit, what, remedy)
+            .or_else(|| exceeds(needed[1], limit, what, ALLOW_EVICTION).filter(|_| !may_evict))
     };
     let (max, machine) = (usage.maxmemory_bytes, host_bytes(usage));
-    if max == 0 || (1..max).contains(&machine) {
-        let remedy = "Give it more memory, or delete keys";
-        return exceeds(usage.memory_bytes, machine, "its machine has", remedy);
-    }
-    let exceeds = |used, remedy| exceeds(used, max, "its 'maxmemory' is", remedy);
     let remedy = "Raise 'maxmemory', or delete keys";
-    exceeds(usage.unevictable_bytes(), remedy).or_else(|| {
-        // Raising `maxmemory` is no remedy, because a busy cache fills up again.
-        let remedy = "To let the cache evict what does not fit, pass --allow-eviction";
-        exceeds(usage.counted_bytes(), remedy).filter(|_| !may_evict)
-    })
+    let kept = |part: u64| {
+        if max > 0 {
+            usage.after_evictions(part)
+        } else {
+            part
+        }
+    };
+    if let Some(tiering) = usage.active_tiering() {
+        let own = usage.unspillable_bytes;
+        let resident = [kept(own), own].map(|it| it + unspillable);
+        let what = " for keys and values that cannot spill, but its memory limit is";
+        return check(resident, limit(usage), what, remedy).or_else(|| {
+            let (own, memory) = (
+                usage.total_bytes(),
+                limit(usage) / if max > 0 { 1 } else { 2 },
+            );
+            let cold = [kept(own), own].map(|it| (it + bytes).saturating_sub(memory));
+            let remedy = "Give it more disk space, raise 'ext-storage-capacity', or delete keys";
+            check(
+                cold,
+                tiering.capacity_bytes,
+                " for cold values, but its capacity is",
+                remedy,
+            )
+        });
+    }
+    let remedy_or = |other: &'static str| match usage.cold_bytes {
+        0 => other,
+        _ => "Set 'ext-storage-enabled yes' on it",
+    };
+    if max == 0 || (1..max).contains(&machine) {
+        let needed = usage.memory_bytes + usage.cold_bytes + bytes;
+        let remedy = remedy_or("Give it more memory, or delete keys");
+        return exceeds(needed, machine, ", but its machine has", remedy);
+    }
+    let needed = [usage.unevictable_bytes(), usage.total_bytes()].map(|it| it + bytes);
+    check(needed, max, ", but its 'maxmemory' is", remedy_or(remedy))
 }

@@ -285,6 +285,7 @@ fn start_shard(cluster: &mut Cluster, node: &str) {
     usage.memory_bytes = usage.memory_bytes.saturating_sub(usage.dataset_bytes);
     usage.evictable_bytes = usage.evictable_bytes.and(Some(0));
     (usage.keys, usage.dataset_bytes) = (0, 0);
+    (usage.cold_bytes, usage.unspillable_bytes) = (0, 0);
     let mut shard = Shard {
         id: node.to_owned(),
         is_durable: true,
@@ -383,21 +384,28 @@ fn expel(cluster: &mut Cluster, node: &str, is_selected: impl Fn(&Shard) -> bool
 
 /// Moves slots, and the memory that they use, to the shard `target`.
 fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
-    let (mut total, mut total_evictable) = (0, 0);
+    let (mut total, mut total_evictable, mut total_unspillable) = (0, 0, 0);
     let mut order: Vec<usize> = (0..cluster.shards.len()).collect();
     order.sort_by_key(|&index| cluster.shards[index].id == target);
     for index in order {
         let shard = &cluster.shards[index];
-        let (change, evictable) = if shard.id == target {
+        let (change, evictable, unspillable) = if shard.id == target {
             cluster.shards[index].slots.extend(slots);
-            (total, total_evictable)
+            (total, total_evictable, total_unspillable)
         } else if shard.slots.intersects(slots) {
             let bytes = slots::bytes_of(cluster, shard, slots) as i64;
-            let evictable = (bytes as f64 * evictable_share(cluster, shard)) as i64;
+            let [evictable, unspillable] = cluster.primary_report(shard).map_or([0; 2], |it| {
+                let parts = [
+                    it.usage.evictable_bytes.unwrap_or(0),
+                    it.usage.unspillable_bytes,
+                ];
+                parts.map(|part| (bytes as f64 * it.usage.share(part)) as i64)
+            });
             cluster.shards[index].slots.subtract(slots);
             total += bytes;
             total_evictable += evictable;
-            (-bytes, -evictable)
+            total_unspillable += unspillable;
+            (-bytes, -evictable, -unspillable)
         } else {
             continue;
         };
@@ -408,6 +416,12 @@ fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
                 if let Some(bytes) = usage.evictable_bytes.as_mut().filter(|_| is_cache) {
                     *bytes = bytes.saturating_add_signed(evictable);
                 }
+                usage.unspillable_bytes =
+                    usage.unspillable_bytes.saturating_add_signed(unspillable);
+                // The checks use only the sum of memory and cold values.
+                let removed_cold = usage.cold_bytes.min(change.min(0).unsigned_abs());
+                usage.cold_bytes -= removed_cold;
+                let change = change + removed_cold as i64;
                 usage.memory_bytes = usage.memory_bytes.saturating_add_signed(change);
                 usage.dataset_bytes = usage.dataset_bytes.saturating_add_signed(change);
                 if shard.slots.is_empty() {
@@ -416,15 +430,6 @@ fn assign(cluster: &mut Cluster, target: &str, slots: &SlotSet) {
             }
         }
     }
-}
-
-/// Returns the fraction of the shard's data that can be evicted.
-fn evictable_share(cluster: &Cluster, shard: &Shard) -> f64 {
-    let report = cluster.primary_report(shard);
-    report.map_or(0.0, |NodeReport { usage, .. }| {
-        let data = usage.dataset_bytes.min(usage.counted_bytes()).max(1);
-        usage.evictable_bytes.unwrap_or(0).min(data) as f64 / data as f64
-    })
 }
 
 /// Tells all nodes the slots of the primaries that they know.

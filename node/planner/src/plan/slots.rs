@@ -149,10 +149,10 @@ fn obstacle(shard: &Shard) -> Option<String> {
     ))
 }
 
-/// Returns a function that estimates the memory of one of the shard's slots.
+/// Returns a function that estimates the size of one of the shard's slots.
 fn sizes<'a>(cluster: &'a Cluster, shard: &Shard) -> impl Fn(u16) -> u64 + use<'a> {
     let report = cluster.primary_report(shard).filter(|it| it.usage.keys > 0);
-    let total = report.map_or(0, |it| it.usage.dataset_bytes);
+    let total = report.map_or(0, |it| it.usage.dataset_bytes + it.usage.cold_bytes);
     let mean = total / shard.slots.len().max(1) as u64;
     move |slot| *cluster.slot_bytes.get(usize::from(slot)).unwrap_or(&mean)
 }

@@ -1,4 +1,5 @@
 mod preconditions;
+mod tiering;
 
 use super::*;
 use crate::edit;

@@ -45,6 +45,15 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
             "is repairing a damaged file",
             "Keep the other nodes running. Check its disk, and replace the node if this recurs.",
         ),
+        DamagedValues => (
+            "has damaged values without a good copy",
+            "Start the shard's other data nodes. If they lack the values too, overwrite or delete \
+             the keys, or restore them from a backup. Check the disk.",
+        ),
+        StorageFull => (
+            "has no disk space for cold values",
+            "Free disk space, delete keys, or replace the node. Its server log names any disk error.",
+        ),
         Diverged => (
             "has data that differs from another copy",
             "Keep the nodes running, because one that falls far behind gets the primary's data. \
@@ -76,8 +85,9 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
 pub(super) fn blocks_writes(condition: Condition) -> bool {
     match condition {
         Busy | DiskError | Loading | NoQuorum | Repairing => true,
-        Ready | Damaged | Diverged | Indexing | Replacing | Joining | Unlisted | Behind
-        | Incomplete | Starting | DiskFull | DiskHung | Removed | Stopping | Down => false,
+        Ready | Damaged | DamagedValues | StorageFull | Diverged | Indexing | Replacing
+        | Joining | Unlisted | Behind | Incomplete | Starting | DiskFull | DiskHung | Removed
+        | Stopping | Down => false,
     }
 }
 
@@ -86,8 +96,8 @@ pub(super) fn blocks_writes(condition: Condition) -> bool {
 pub(super) fn is_disk_fault(condition: Condition) -> bool {
     match condition {
         DiskError | DiskFull | DiskHung => true,
-        Ready | Damaged | Diverged | Indexing | Replacing | Joining | Unlisted | Behind
-        | Incomplete | Starting | Busy | NoQuorum | Loading | Repairing | Removed | Stopping
-        | Down => false,
+        Ready | Damaged | DamagedValues | StorageFull | Diverged | Indexing | Replacing
+        | Joining | Unlisted | Behind | Incomplete | Starting | Busy | NoQuorum | Loading
+        | Repairing | Removed | Stopping | Down => false,
     }
 }

@@ -3,7 +3,7 @@
 use super::Severity::{self, Note, Warning};
 use super::conditions::{NETWORK, explain};
 use super::unlisted::Unlisted;
-use super::{NodeStatus, Problem, Role, State, View, list, percent};
+use super::{NodeStatus, Problem, Role, State, View, list, percent, tiering};
 use crate::Condition;
 use crate::Reported::Known;
 use crate::cluster::{Node, Shard, is_denial};
@@ -11,7 +11,7 @@ use crate::reachability::{is_at_maxclients, overloaded_primary};
 use crate::report::{NodeReport, split_address};
 
 /// The usage at which memory or a disk counts as nearly full.
-const FULL_PERCENT: u64 = 90;
+pub(super) const FULL_PERCENT: u64 = 90;
 /// A nearly full disk is no risk while it has this much space, plus room for two snapshots.
 const DISK_RESERVE_BYTES: u64 = 2 << 30;
 /// A clock that is further from the time of its shard is reported, as the server log does.
@@ -65,6 +65,9 @@ fn describe_one(view: &View<'_>, node: &Node) -> NodeStatus {
                 .max(percent(it.memory_bytes, it.system_memory_bytes))
                 .max(percent(it.memory_bytes, it.memory_limit_bytes))
         }),
+        tiering_percent: usage
+            .and_then(|it| it.tiering.as_ref())
+            .and_then(|it| percent(it.live_bytes, it.capacity_bytes)),
         disk_percent: usage.and_then(|it| {
             let used = it.disk_bytes.saturating_sub(it.disk_available_bytes);
             percent(used, it.disk_bytes)
@@ -103,11 +106,13 @@ fn state(view: &View<'_>, node: &Node, shards: &[&Shard]) -> State {
             State::Unused
         }
         Known(Condition::Ready) if shards.is_empty() => unready(Condition::Joining),
-        Known(own @ (Condition::Ready | Condition::Diverged)) => {
-            match seen.find(|it| *it != Condition::Ready && *it != Condition::Diverged) {
+        Known(own @ (Condition::Ready | Condition::DamagedValues | Condition::Diverged)) => {
+            match seen
+                .find(|it| *it != Condition::Ready && *it != Condition::Diverged && *it != *own)
+            {
                 Some(Known(Condition::Down)) => State::Isolated,
                 Some(condition) => State::Unready(condition),
-                None if *own == Condition::Diverged => unready(*own),
+                None if *own != Condition::Ready => unready(*own),
                 None => State::Up,
             }
         }
@@ -122,6 +127,7 @@ pub(super) fn problems(view: &View<'_>, node: &NodeStatus) -> Vec<Problem> {
     found.extend(availability(view, node).filter(|_| !is_explained));
     if let Some(report) = view.cluster.report(&node.id) {
         found.extend(memory(view, node, report));
+        found.extend(tiering::problem(node, report));
         found.extend(resources(node, report));
         found.extend(report.is_replication_stopped.then(|| {
             Warning.problem(
@@ -256,6 +262,15 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
             || report.is_cache() && usage.evictable_bytes.is_none() =>
         {
             return None;
+        }
+        // With tiering, only what cannot spill is a risk.
+        None if usage.active_tiering().is_some() || usage.cold_bytes > 0 => {
+            let used = used(
+                usage.after_evictions(usage.unspillable_bytes),
+                usage.maxmemory_bytes,
+            )?;
+            let limit = "maxmemory for keys and values that cannot spill";
+            (Warning, used, limit, "Raise maxmemory")
         }
         None => {
             let severity = Severity::warning_if(!report.is_derived);

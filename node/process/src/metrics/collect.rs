@@ -18,11 +18,12 @@ const SLOTS_PER_STEP: u16 = 2048;
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOTS: u16 = 16384;
 /// The `INFO` sections whose numeric fields are exported as metrics.
-const SECTIONS: [&str; 8] = [
+const SECTIONS: [&str; 9] = [
     "clients",
     "memory",
     "persistence",
     "durability",
+    "ext_storage",
     "stats",
     "replication",
     "tls",

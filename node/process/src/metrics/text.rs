@@ -56,6 +56,15 @@ const COUNTERS: &[&str] = &[
     "expired_subkeys",
     "expired_subkeys_active",
     "expired_time_cap_reached_count",
+    "ext_storage_cleaned_bytes",
+    "ext_storage_read_bytes",
+    "ext_storage_read_errors",
+    "ext_storage_reads",
+    "ext_storage_repaired_values",
+    "ext_storage_spilled_values",
+    "ext_storage_sync_reads",
+    "ext_storage_write_errors",
+    "ext_storage_written_bytes",
     "io_threaded_accept_processed",
     "io_threaded_freed_objects",
     "io_threaded_poll_processed",
@@ -180,11 +189,15 @@ pub(super) fn render(notes: &Notes) -> String {
         out.one("disk_size_bytes", "gauge", disk.size_bytes);
         out.one("disk_available_bytes", "gauge", disk.available_bytes);
     }
-    let health = field(&notes.info, "durability_health");
-    let name = ("durability_health", "gauge");
-    out.each(name, "condition", health.as_slice(), |it| {
-        (it.to_string(), 1.0)
-    });
+    for (name, label) in [
+        ("durability_health", "condition"),
+        ("ext_storage_state", "state"),
+    ] {
+        let value = field(&notes.info, name);
+        out.each((name, "gauge"), label, value.as_slice(), |it| {
+            (it.to_string(), 1.0)
+        });
+    }
     info(&mut out, &notes.info);
     members(&mut out, &notes.info);
     out.each(("errors_total", "counter"), "error", &notes.errors, |e| {

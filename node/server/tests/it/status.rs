@@ -170,3 +170,28 @@ fn the_risks_of_a_plain_shard_are_reported() {
     expect(cluster, "status --json", a, 1, "maxmemory_above_host");
     expect(cluster, "status --wait-healthy 1s", a, 0, "adds up to");
 }
+
+#[test]
+fn tiering_is_shown_and_its_capacity_is_watched() {
+    let (mut cluster, _) = Cluster::one_durable_shard();
+    let primary = cluster.primary_of(0);
+    let mut client = cluster.client(primary);
+    client.ok("CONFIG SET ext-storage-enabled yes");
+    client.ok(&format!("SET key {}", "x".repeat(10_000)));
+    cluster.wait("the value to spill", |cluster| {
+        cluster.client(primary).run("DEBUG EXT-STORAGE SPILL");
+        holdfast(cluster, "status --json", &[primary])
+            .1
+            .replace(' ', "")
+            .contains("\"cold_bytes\":100")
+    });
+    expect(&mut cluster, "status", primary, 0, "COLD");
+    client.ok("CONFIG SET ext-storage-capacity 10500");
+    expect(
+        &mut cluster,
+        "status",
+        primary,
+        1,
+        "capacity for cold values",
+    );
+}

@@ -1,6 +1,7 @@
 //! Risks that no node's condition shows.
 
 use super::*;
+use crate::fixtures::fill_tiered;
 use crate::redundancy::ok_to_stop;
 use crate::report::LinkFailure;
 
@@ -126,4 +127,37 @@ fn a_node_at_maxclients_is_a_risk_but_hides_no_outage() {
         Status::of(&full(cut_off, "a1").observe()).verdict,
         NotServing
     );
+}
+
+#[test]
+fn full_memory_is_normal_with_tiering_but_a_full_disk_is_not() {
+    let tiered = |state: &str, capacity_mib: u64| {
+        cluster().with("a1", fill_tiered).with("a1", |it| {
+            let tiering = it.usage.tiering.as_mut().unwrap();
+            (tiering.state, tiering.capacity_bytes) = (state.into(), capacity_mib << 20);
+        })
+    };
+    let status = check(tiered("on", 1800), Healthy, "");
+    assert_eq!(status.nodes[0].tiering_percent, Some(50));
+    check(tiered("on", 1000), AtRisk, "low_storage");
+    check(tiered("full", 1800), AtRisk, "storage_full");
+    check(tiered("draining", 1800), Healthy, "tiering_drains");
+    let many_keys = tiered("on", 1800).with("a1", |it| it.usage.unspillable_bytes = 95 << 20);
+    check(many_keys, AtRisk, "low_memory");
+    let cache = tiered("full", 900)
+        .with("a1", |it| it.usage.evictable_bytes = Some(1000 << 20))
+        .with_all(|it| {
+            it.settings
+                .insert("maxmemory-policy".into(), "allkeys-lru".into());
+        });
+    check(cache, Healthy, "");
+}
+
+#[test]
+fn damaged_values_are_a_risk_that_does_not_prevent_maintenance() {
+    let world = cluster().with("b1", |it| it.condition = Condition::DamagedValues.into());
+    let cluster = world.observe();
+    let status = check(world, AtRisk, "node_not_ready");
+    assert!(status.problems[0].remedy.contains("backup"));
+    assert!(ok_to_stop(&cluster, &[&cluster.nodes["w1"]]).is_ok());
 }

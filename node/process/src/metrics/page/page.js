@@ -170,7 +170,9 @@ function nodeRow(node) {
     cell("zone", node.zone && attrs(el("bdi.zone", node.zone), { title: node.zone })),
     el("td", pill(STATES[node.state] ?? "warn", node.state.replaceAll("_", " ") + since)),
     cell("lag", node.role !== "primary" && node.lag !== null && count(node.lag)),
-    cell("memory", node.usage && [meter(node.memory_percent), bytes(node.usage.memory_bytes)]),
+    cell("memory", node.usage && [meter(node.memory_percent), bytes(node.usage.memory_bytes)],
+      node.usage?.tiering &&
+        el("div", meter(node.tiering_percent), `${bytes(node.usage.cold_bytes)} cold`)),
     cell("disk", node.disk_percent !== null && [meter(node.disk_percent), `${node.disk_percent}%`]),
     el("td.muted", `${node.version} ${node.commit}`.trim()));
 }

@@ -36,6 +36,7 @@ pub struct SourceShard {
     pub has_primary: bool,
     /// False for a lone empty node, which may be about to join another shard.
     pub is_in_use: bool,
+    /// Includes cold values.
     pub memory_bytes: u64,
     /// The addresses of the data nodes that have answered, if only to reject the login. The primary
     /// comes first.
@@ -142,7 +143,7 @@ impl Source {
             is_in_use: !slots.is_empty() || cluster.has_data(shard) || shard.log.members.len() > 1,
             memory_bytes: primary
                 .and_then(|it| it.report.as_ref())
-                .map_or(0, |it| it.usage.memory_bytes),
+                .map_or(0, |it| it.usage.memory_bytes + it.usage.cold_bytes),
             nodes: places.map(|place| login.at(place.into())).collect(),
             slots,
             settings: primary

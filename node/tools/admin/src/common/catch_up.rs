@@ -3,7 +3,7 @@
 use holdfast_planner::{Cluster, Condition};
 use std::collections::BTreeMap;
 
-/// The highest memory usage in MiB and the lowest lag of each member that was not ready. Only
+/// The most MiB in memory and segments, and the lowest lag, of each member that was not ready. Only
 /// a new record counts as progress, so a copy that keeps starting over still times out.
 #[derive(Default)]
 pub struct CatchUp(BTreeMap<String, (u64, u64)>);
@@ -19,7 +19,8 @@ impl CatchUp {
             {
                 if let Some(report) = cluster.report(&member.id) {
                     let lag = member.lag.unwrap_or(u64::MAX);
-                    has_advanced |= self.record(&member.id, report.usage.memory_bytes >> 20, lag);
+                    let bytes = report.usage.memory_bytes + report.usage.segment_bytes;
+                    has_advanced |= self.record(&member.id, bytes >> 20, lag);
                 }
             }
         }

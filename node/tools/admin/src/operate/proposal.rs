@@ -123,12 +123,12 @@ fn measure(login: &Target, cluster: &Cluster) -> Result<Vec<u64>, String> {
     Ok(sizes)
 }
 
-/// Scales the sizes of a shard's slots if their sum contradicts its memory usage. They come from
+/// Scales the sizes of a shard's slots if their sum contradicts its total size. They come from
 /// samples, which can miss a few large keys or overrate them.
 fn calibrate(sizes: &mut [u64], slots: &SlotSet, usage: &Usage) {
     let sampled: u64 = slots.iter().map(|slot| sizes[usize::from(slot)]).sum();
-    let dataset = usage.dataset_bytes.min(usage.counted_bytes());
-    let plausible = dataset.saturating_sub(DATASET_NOISE_BYTES)..=usage.counted_bytes();
+    let dataset = usage.data_bytes();
+    let plausible = dataset.saturating_sub(DATASET_NOISE_BYTES)..=usage.total_bytes();
     if sampled > 0 && !plausible.contains(&sampled) {
         for slot in slots.iter().map(usize::from) {
             sizes[slot] = (sizes[slot] as f64 * dataset as f64 / sampled as f64) as u64;
@@ -214,6 +214,19 @@ pub fn warn_of_restart(screen: &mut Screen, shape: &Shape, cluster: &Cluster) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cold_values_count_towards_the_size_of_slots() {
+        let usage = Usage {
+            dataset_bytes: 10 << 20,
+            memory_bytes: 10 << 20,
+            cold_bytes: 90 << 20,
+            ..Usage::default()
+        };
+        let mut sizes = [1 << 20, 3 << 20];
+        calibrate(&mut sizes, &[0u16, 1].into_iter().collect(), &usage);
+        assert_eq!(sizes, [25 << 20, 75 << 20]);
+    }
 
     #[test]
     fn implausible_samples_are_scaled_to_the_dataset() {

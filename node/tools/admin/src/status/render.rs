@@ -2,7 +2,7 @@
 
 use crate::common::age::span;
 use crate::common::inspection::printable;
-use crate::common::screen::counted;
+use crate::common::screen::{bytes, counted};
 use holdfast_planner::Condition;
 use holdfast_planner::status::{NodeStatus, Role, Severity, ShardStatus, State, Status, Verdict};
 
@@ -13,9 +13,9 @@ const PROBLEMS_MAX: usize = 8;
 const TEXT_WIDTH: usize = 98;
 
 #[rustfmt::skip]
-const HEADINGS: [&str; 14] = [
+const HEADINGS: [&str; 15] = [
     "SHARD", "SLOTS", "KEYS", "CAN LOSE", "ZONE-SAFE",
-    "NODE", "HOST", "ROLE", "ZONE", "STATE", "LAG", "MEMORY", "DISK", "VERSION",
+    "NODE", "HOST", "ROLE", "ZONE", "STATE", "LAG", "MEMORY", "COLD", "DISK", "VERSION",
 ];
 
 /// The parameters of an ANSI graphics sequence.
@@ -153,7 +153,7 @@ fn shard_cells(status: &Status, shard: &ShardStatus) -> [Cell; 5] {
     ]
 }
 
-fn node_cells(node: &NodeStatus) -> [Cell; 9] {
+fn node_cells(node: &NodeStatus) -> [Cell; 10] {
     let role = match node.role {
         Role::Primary => "primary",
         Role::Replica => "replica",
@@ -166,6 +166,11 @@ fn node_cells(node: &NodeStatus) -> [Cell; 9] {
         (State::Up | State::Unused, None) => (node.state.clone().into(), PLAIN),
         (state, None) => (state.clone().into(), YELLOW),
     };
+    let tiered = node.usage.as_ref().filter(|it| it.tiering.is_some());
+    let share = node
+        .tiering_percent
+        .map(|it| format!(" ({it}%)"))
+        .unwrap_or_default();
     [
         cell(Some(&node.name)),
         cell(node.hostname.split('.').next()),
@@ -174,6 +179,7 @@ fn node_cells(node: &NodeStatus) -> [Cell; 9] {
         state,
         cell(node.lag.map(abbreviate)),
         cell(node.memory_percent.map(|it| format!("{it}%"))),
+        cell(tiered.map(|it| format!("{}{share}", bytes(it.cold_bytes)))),
         cell(node.disk_percent.map(|it| format!("{it}%"))),
         cell(Some(format!("{} {}", node.version, node.commit).trim_end())),
     ]

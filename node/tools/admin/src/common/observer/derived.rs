@@ -154,6 +154,7 @@ impl Replies {
             maxmemory_bytes: self.number("maxmemory"),
             system_memory_bytes: self.number("total_system_memory"),
             uncounted_bytes: self.number("mem_not_counted_for_evict"),
+            cold_bytes: self.number("ext_storage_cold_bytes"),
             clients: self.number("connected_clients"),
             commands: self.number("total_commands_processed"),
             ..Usage::default()
