@@ -29,7 +29,7 @@ pub struct NodeReport {
     /// Whether the node uses formats that prevent a rollback to the previous release. `None` if its
     /// release has no rollback period.
     pub is_finalized: Option<bool>,
-    /// Whether the node started empty, and will finalize by itself unless it joins an upgrade.
+    /// Whether the node started empty, and finalizes automatically unless it joins an upgrade.
     pub is_new: bool,
     /// The newest log format level of the node's release, or 0 up to release 1.0.
     pub format_level: u32,

@@ -1,10 +1,10 @@
 //! Group commit: decides how long effects are batched before they become an entry of the shard's
 //! log.
 //!
-//! While an entry is in flight, the next one follows after half of a commit's duration. A write
-//! then waits for a quarter of a commit on average, and batches grow when the disks, the network or
-//! the cores are saturated. An entry also waits briefly for the clients that a commit has just
-//! answered.
+//! While an entry is in flight, the next one follows after a third of the fastest commit, plus the
+//! time that commits spend in queues. Entries thus overlap while they only wait for the network and
+//! the disks, and batches grow when these or the cores are saturated. An entry also waits briefly for
+//! the clients that a commit has just answered.
 
 use crate::core::RunState;
 use crate::executor::Executor;
@@ -32,6 +32,8 @@ pub(crate) struct GroupCommit {
     timed: Option<(JournalPos, u64)>,
     /// Moving average of the duration of a commit.
     commit_us: u64,
+    /// The duration of the fastest commit. It rises slowly, in case the members have changed.
+    fastest_us: Option<u64>,
     /// Number of clients that were waiting before the last commit.
     size: usize,
     /// Time until which the next log entry may wait for the clients that the last commit answered.
@@ -94,6 +96,7 @@ impl GroupCommit {
             // The bound lets the average forget a stall soon.
             let took_us = now_us.saturating_sub(begun_us).min(2 * PACE_US.end());
             self.commit_us = (self.commit_us * 7 + took_us) / 8;
+            self.fastest_us = Some(self.fastest_us.map_or(took_us, |it| took_us.min(it + 1)));
         }
     }
 
@@ -105,7 +108,9 @@ impl GroupCommit {
     /// Returns the interval between entries. An overdue commit counts before it ends.
     fn pace_us(&self) -> u64 {
         let pending_us = (self.timed).map_or(0, |(_, at)| self.entry_at_us.saturating_sub(at));
-        (self.commit_us.max(pending_us) / 2).clamp(*PACE_US.start(), *PACE_US.end())
+        let overlap_us = self.fastest_us.unwrap_or(0) * 2 / 3;
+        let pace_us = self.commit_us.max(pending_us).saturating_sub(overlap_us);
+        pace_us.clamp(*PACE_US.start(), *PACE_US.end())
     }
 
     /// Returns when to check for further writes.
@@ -190,9 +195,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_interval_is_half_of_a_commit_within_bounds() {
+    fn the_interval_grows_with_queueing_within_bounds() {
         let mut group = GroupCommit::default();
-        for (took_us, pace_us) in [(400, 1000), (3000, 1500), (90_000, 4000), (400, 1000)] {
+        for (took_us, pace_us) in [(3600, 1200), (4600, 2160), (90_000, 4000), (400, 1000)] {
             for at_us in (1..60).map(|n| n * 100_000) {
                 group.time_entry(JournalPos(at_us), at_us);
                 group.time_commit(JournalPos(at_us), at_us + took_us);
@@ -204,12 +209,12 @@ mod tests {
     #[test]
     fn entries_slow_down_during_a_stall() {
         let (mut group, mut now_us) = (GroupCommit::default(), 0);
-        let intervals = [(); 8].map(|()| {
+        let intervals = [(); 5].map(|()| {
             group.on_entry(0, now_us);
             group.time_entry(JournalPos(now_us), now_us);
             now_us += group.pace_us();
             group.pace_us()
         });
-        assert_eq!(intervals, [1000, 1000, 1000, 1500, 2250, 3375, 4000, 4000]);
+        assert_eq!(intervals, [1000, 1000, 2000, 4000, 4000]);
     }
 }
