@@ -140,6 +140,11 @@ fn check_rdb() -> Command {
         option("format", "FORMAT", "The format of the statistics")
             .value_parser(["table", "info", "csv"]),
         option("output", "FILE", "Write the statistics to this file"),
+        option(
+            "export",
+            "FILE",
+            "Copy a .snapshot file and its cold values to this new RDB file, and check that",
+        ),
     ])
 }
 

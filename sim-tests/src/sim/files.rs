@@ -8,7 +8,7 @@ use holdfast_control::rdb_reader::read_at_once;
 use holdfast_control::sync_files::{Kept, Pieces, SyncFiles};
 use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use holdfast_executor::persistence::{
-    Framing, LoadRequest, Loaded, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
+    Flattener, Framing, LoadRequest, Loaded, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
 use holdfast_raft_log::disk::{Disk, OpenMode};
 use holdfast_rdb::{Draft, Packer};
@@ -155,6 +155,7 @@ impl Files {
         let mut file = RdbFile {
             files: self.clone(),
             packer: Packer::new(request.checksum),
+            flattener: Flattener::new(request.cold),
             request,
             inode,
             bytes: VecDeque::new(),
@@ -251,6 +252,7 @@ struct RdbFile {
     files: Files,
     request: SaveRequest,
     packer: Packer,
+    flattener: Flattener,
     inode: Option<Inode>,
     /// Chunks waiting to be sent to replicas.
     bytes: VecDeque<Vec<u8>>,
@@ -293,8 +295,21 @@ impl RdbOut for RdbFile {
     }
 
     fn give(&mut self, draft: Draft) {
-        let bytes = self.packer.pack(draft);
-        self.write(bytes);
+        if self.failure.is_some() {
+            return;
+        }
+        let mut bytes = Vec::new();
+        let flattened = self.flattener.write(draft, |draft| {
+            bytes.extend(self.packer.pack(draft));
+            Ok(())
+        });
+        match flattened {
+            Ok(()) => self.write(bytes),
+            Err(error) => {
+                self.bytes.clear();
+                (self.failure, self.due) = (Some(error.to_string()), Some(Instant::now()));
+            }
+        }
     }
 
     fn finish(&mut self) {

@@ -52,9 +52,8 @@ pub async fn run(
                 let collect = CollectKeys(token, db, command.keys.clone());
                 let dumped = executor.run(collect).await;
                 match dumped {
-                    // Writes to the slot are paused by another operation. That is temporary, so
-                    // retry without a limit.
-                    Ok(Err(MigrateFailure::Paused)) => {}
+                    // These states are temporary, so retry without a limit.
+                    Ok(Err(MigrateFailure::Paused | MigrateFailure::Reading)) => {}
                     Ok(Err(MigrateFailure::NotLeading)) if tries < LEASE_TRIES => tries += 1,
                     dumped => break dumped,
                 }
@@ -67,6 +66,9 @@ pub async fn run(
                 }
                 Ok(Err(MigrateFailure::NoMemory)) => {
                     write::error(&mut answer, holdfast_engine::CmdError::NO_MEMORY.as_bytes());
+                }
+                Ok(Err(MigrateFailure::Unreadable)) => {
+                    write::error(&mut answer, holdfast_engine::tier::UNREADABLE.as_bytes());
                 }
                 Ok(Err(_)) => write::error(&mut answer, b"ERR This node has lost its leadership"),
                 Ok(Ok(dumped)) if dumped.is_empty() => write::simple(&mut answer, "NOKEY"),

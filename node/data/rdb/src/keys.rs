@@ -14,7 +14,6 @@ use crate::dump::DumpCodec;
 use crate::encode;
 use crate::format::{RdbVersion, kind, op};
 use crate::reader::STRING_BYTES_MAX;
-use crate::record;
 use holdfast_engine::{BadPayload, LoadBatch, LoadHead, ValueRef};
 use holdfast_resp::format_i64;
 
@@ -37,31 +36,11 @@ impl KeyChunk {
 
     /// Appends what precedes the first piece of a value.
     pub fn push_head(&mut self, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
-        self.begin(key, expire_at_ms, encode::kind_of(value, RdbVersion::V80));
-    }
-
-    /// Like [`KeyChunk::push`], for the payload of a [record] whose checksum has been verified.
-    ///
-    /// # Errors
-    /// Fails if the payload has no valid header.
-    pub fn push_record(
-        &mut self,
-        key: &[u8],
-        expire_at_ms: Option<u64>,
-        payload: &[u8],
-    ) -> Result<(), String> {
-        let (kind, bytes) = record::standard(payload).ok_or(record::NO_HEADER)?;
-        self.begin(key, expire_at_ms, kind);
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn begin(&mut self, key: &[u8], expire_at_ms: Option<u64>, kind: u8) {
         if let Some(at) = expire_at_ms {
             self.0.push(op::EXPIRETIME_MS);
             self.0.extend_from_slice(&at.to_le_bytes());
         }
-        self.0.push(kind);
+        self.0.push(encode::kind_of(value, RdbVersion::V80));
         encode::string(&mut self.0, key);
     }
 

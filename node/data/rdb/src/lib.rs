@@ -34,6 +34,7 @@ mod sink;
 mod skip;
 mod spool;
 mod stream;
+pub mod walk;
 mod writer;
 mod ziplist;
 

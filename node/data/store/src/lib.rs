@@ -18,6 +18,7 @@ mod clock;
 mod drain;
 mod env;
 mod fetch;
+pub mod flatten;
 mod forced;
 pub mod record;
 mod scan;

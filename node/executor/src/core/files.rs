@@ -7,6 +7,7 @@ use holdfast_engine::derived::MemoryGauge;
 use holdfast_engine::derived::{CacheLoader, Saved};
 use holdfast_engine::{LoadBatch, Placer, TypeLimits};
 use holdfast_rdb::Draft;
+use holdfast_store::flatten;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,6 +36,8 @@ pub struct SaveRequest {
     pub send: Option<Framing>,
     /// The account for the drafts that have not been written or taken yet.
     pub account: Account,
+    /// For the [`flatten::Flattener`] through which the writer must pass each draft.
+    pub cold: flatten::Options,
 }
 
 /// How the end of an RDB transfer is signaled to a replica.

@@ -214,7 +214,7 @@ impl Snapshots {
         }
         let (mark, position, level) = (replica.mark(), replica.position(), replica.level());
         let (covers, contains) = replica.covers()?;
-        let data_bytes = newest.as_ref().map_or(0, |newest| newest.len);
+        let data_bytes = newest.as_ref().map_or(0, |it| it.len + it.attached_bytes());
         if covers != contains && newest.is_some_and(|newest| newest.last.index >= covers.index) {
             // A large write has been partly logged since before the last snapshot. The log cannot
             // be compacted past its first part, so a new snapshot would gain nothing.

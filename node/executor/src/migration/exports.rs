@@ -2,7 +2,7 @@
 //! and with the later writes to its slots.
 
 use super::exec::{ExecEvent, ExecMigrations, ExportStep, Flow};
-use super::stream::{KeyForm, KeySink, Stream, UNCHECKED_BUFFER_BYTES, tap_from};
+use super::stream::{ColdReads, KeyForm, KeySink, Stream, UNCHECKED_BUFFER_BYTES, tap_from};
 use super::throttle::Throttle;
 use crate::account::Buffer;
 use crate::connection::{Connection, Wait};
@@ -37,6 +37,7 @@ pub(super) struct Export {
     link: Box<Connection>,
     pub slots: SlotSet,
     pub stream: Stream,
+    cold: ColdReads,
     form: KeyForm,
     /// The catalog's change counter when its definitions, such as search indexes, were last written
     /// to the stream.
@@ -80,6 +81,20 @@ impl Export {
         }
     }
 
+    /// Encodes the cold values that have been read, and reads more. Returns whether any had arrived.
+    fn step_cold(&mut self, core: &mut Core, step_us: u64) -> Result<bool, &'static str> {
+        let (until_us, mut has_any) = (core.host.thread_cpu_us() + step_us, false);
+        while self.cold.step()? {
+            has_any = true;
+            if self.stream.gathered() >= varied(STEP_BYTES, 64)
+                || core.host.thread_cpu_us() >= until_us
+            {
+                break;
+            }
+        }
+        self.cold.start(core).map(|()| has_any)
+    }
+
     /// Sends the buffered data and returns its length.
     fn send(&self) -> u64 {
         let blocks = self.stream.take();
@@ -118,12 +133,14 @@ pub(crate) fn begin_export(
     stream.set_room(core.host.room());
     let set = slots.to_set();
     let filter = SlotFilter::Only(set.clone());
-    let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
-    let snapshot = Some(core.engine.snapshot_begin(filter, sink));
+    let sink = || KeySink::new(stream.clone(), form, flow.clone());
+    let cold = ColdReads::new(sink());
+    let snapshot = Some(core.engine.snapshot_begin(filter, Box::new(sink())));
     let export = Export {
         link,
         slots: set,
         stream,
+        cold,
         form,
         offered: None,
         snapshot,
@@ -152,11 +169,11 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
     let allowed = keys_allowed_since(core, export.begun_us);
     // All running snapshots share one scan of the keyspace, so a step also queues keys for the
     // others. Wait if any of their buffers is full.
-    let is_behind = is_full(core);
+    let is_behind = is_full(core) || export.stream.is_cold_full();
 
     export.stream.set_room(core.host.room());
     let mut done = export.snapshot.is_none();
-    let waits = !done && (is_behind || export.stream.keys() >= allowed);
+    let mut waits = !done && (is_behind || export.stream.keys() >= allowed);
     let step_keys = if allowed == u64::MAX {
         varied(STEP_KEYS, 1)
     } else {
@@ -164,8 +181,8 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
     };
     let is_busy = export.commands_seen != core.stats.commands;
     export.commands_seen = core.stats.commands;
+    let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
     if let Some(id) = export.snapshot.filter(|_| !waits) {
-        let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
         let until_us = core.host.thread_cpu_us() + step_us;
         let long_bytes = export.stream.long_bytes();
         let encoded = |it: &Stream| it.gathered() + (it.long_bytes() - long_bytes) as usize;
@@ -173,6 +190,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
             let before = encoded(&export.stream);
             match core.engine.snapshot_step(id, step_keys) {
                 SnapshotProgress::More => {}
+                SnapshotProgress::Done if export.stream.has_cold() => waits = true,
                 SnapshotProgress::Done => {
                     core.engine.snapshot_finish(id);
                     export.snapshot = None;
@@ -189,7 +207,7 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
             // Stop after a step that found no keys. Such steps are cheap, but looping over many
             // of them would still delay clients.
             let has_keys = encoded(&export.stream) > before;
-            if done || step_keys == 1 || !has_keys {
+            if done || waits || step_keys == 1 || !has_keys || export.stream.is_cold_full() {
                 break;
             }
             let is_full = encoded(&export.stream) >= varied(STEP_BYTES, 64);
@@ -198,9 +216,18 @@ pub(crate) fn export_step(ex: &mut Executor, job: JobId) -> Option<ExportStep> {
             }
         }
     }
+    let mut failure = None;
+    if export.stream.has_cold() {
+        match export.step_cold(core, step_us) {
+            Ok(has_any) => waits &= !has_any,
+            Err(why) => failure = Some(why),
+        }
+    }
     if export.stream.lacks_key() {
+        failure = Some("the source lacks the memory to copy a large key");
+    }
+    if let Some(why) = failure {
         end_export(ex, job);
-        let why = "the source lacks the memory to copy a large key";
         ex.migrate.report(ExecEvent::ExportEnded(job, why));
         return None;
     }

@@ -12,7 +12,9 @@ use crate::core::Core;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::memory;
-use holdfast_engine::KEYS_EFFECT;
+use crate::persistence::command_stream::prefetch::{AHEAD_BYTES, prefetch_stream};
+use holdfast_engine::tier::ColdKey;
+use holdfast_engine::{KEYS_EFFECT, Mode};
 use holdfast_ids::{JobId, SlotRanges, SlotSet};
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::{LinkMessage, encode_failure};
@@ -73,6 +75,10 @@ pub(crate) struct Import {
     rests: Rests,
     /// The large chunk of keys in the link's next command.
     decoding: Option<Decoding>,
+    /// The cold values that the link's next command waits for.
+    cold: Vec<ColdKey>,
+    /// Whether the values of the commands after it have yet to be requested.
+    looks_ahead: bool,
     /// Whether the link is stalled until the next turn, or until more of its data is committed.
     waits: bool,
     /// The number of arguments executed in this turn.
@@ -133,10 +139,32 @@ impl Window {
 }
 
 impl Import {
-    /// Whether execution must wait for decoding, a rest or, with a full window, for a commit.
+    /// Starts to read the cold values of a command. Returns whether it must wait for them.
+    #[cold]
+    fn awaits_values(&mut self, core: &mut Core, conn: ConnId, argv: &[&[u8]]) -> bool {
+        let db = core.conns.get(conn).map_or(0, |c| c.db);
+        let entry = core.table.find_logged(argv);
+        let Some(entry) = entry.filter(|it| !core.prefetch_command(db, it, argv)) else {
+            return false;
+        };
+        let now_ms = core.now.unix_ms();
+        core.engine
+            .cold_needs(entry.spec, argv, db, now_ms, Mode::Apply, &mut self.cold);
+        self.looks_ahead = true;
+        true
+    }
+
+    /// Whether execution must wait for decoding, the disk, a rest or, with a full window, for a commit.
     fn is_ahead(&self, core: &Core) -> bool {
         let is_decoding = self.decoding.as_ref().is_some_and(Decoding::is_running);
-        if is_decoding || self.is_bulk && self.rests.is_resting() {
+        let store = core.tier.store();
+        let is_reading =
+            store.is_some_and(|it| self.cold.iter().any(|key| it.is_fetching(&key.cold)));
+        if is_decoding
+            || is_reading
+            || core.tier.holds_writes()
+            || self.is_bulk && self.rests.is_resting()
+        {
             return true;
         }
         let limit = match self.is_bulk {
@@ -216,13 +244,16 @@ impl ExecMigrations {
 
     /// Returns whether an import link must wait, because it has had its turn or too much of its
     /// data is uncommitted.
-    pub(crate) fn holds_import(&mut self, core: &Core, conn: ConnId, argv: &[&[u8]]) -> bool {
+    pub(crate) fn holds_import(&mut self, core: &mut Core, conn: ConnId, argv: &[&[u8]]) -> bool {
         let import = self.imports.get_mut(&conn);
         import.is_some_and(|import| {
             import.is_bulk = argv.len() >= BULK_WORDS
                 || matches!(argv, [KEYS_EFFECT, keys] if keys.len() >= BULK_CHUNK_BYTES);
-            import.waits =
-                !import.closed && (import.turn_words >= SLICE_WORDS || import.is_ahead(core));
+            import.cold.clear();
+            import.waits = !import.closed
+                && (import.turn_words >= SLICE_WORDS
+                    || import.is_ahead(core)
+                    || core.engine.has_cold() && import.awaits_values(core, conn, argv));
             import.waits
         })
     }
@@ -293,6 +324,13 @@ impl ExecMigrations {
             let seen_ms = link.map_or(0, |c| c.activity.last_seen_ms());
             let is_coming =
                 import.waits || import.decoding.is_some() || seen_ms > import.reported_ms;
+            if std::mem::take(&mut import.looks_ahead)
+                && let Some(c) = link
+            {
+                let (db, len) = (c.db, c.input.len_before(0).min(AHEAD_BYTES));
+                let input = c.input.bytes()[..len].to_vec();
+                prefetch_stream(core, db, &input);
+            }
             import.turn_words = 0;
             import.rests.end_turn(core.observer.now_ns());
             if import.waits && !import.is_ahead(core) {
@@ -454,6 +492,7 @@ pub(crate) fn import_command(ex: &mut Executor, conn: ConnId, argv: &[&[u8]]) {
         Err("Ran out of memory (OOM): this node has reached the limit of its host".into())
     };
     ex.core.engine.withdraw_decoded();
+    ex.core.release_prefetched();
     let Some(import) = ex.migrate.imports.get_mut(&conn) else {
         return;
     };

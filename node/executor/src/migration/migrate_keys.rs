@@ -11,6 +11,7 @@ use crate::core::current_keys::CurrentKeys;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::texts::NOT_AN_INTEGER;
+use holdfast_engine::tier::Stored;
 use holdfast_engine::{Call, Cause, Engine, Mode, Outcome, ValueRef, key_slot};
 use holdfast_feed::migrated::{self, Fingerprint};
 use holdfast_ids::SlotRanges;
@@ -140,6 +141,10 @@ pub enum MigrateFailure {
     Paused,
     /// The serialized values do not fit into memory.
     NoMemory,
+    /// Cold values are being read.
+    Reading,
+    /// A cold value cannot be read.
+    Unreadable,
     /// The keys' slots now belong to another shard.
     Moved,
 }
@@ -225,7 +230,7 @@ fn dump_keys(
         // `DUMP` omits links such as compaction rules. In a cluster, linked keys share a slot, so
         // they move together.
         let payload = match core.engine.stored(db, key) {
-            Some((value @ ValueRef::Boxed(boxed), _))
+            Some((Stored::Resident(value @ ValueRef::Boxed(boxed)), _))
                 if boxed.links_keys() && core.settings.mode.is_cluster() =>
             {
                 drop(payload);
@@ -259,6 +264,7 @@ fn dump_keys(
 ///   and a second transfer could overwrite changes that clients have made on the target.
 /// - `Moved`: the slots of the keys now belong to another shard.
 /// - `NoMemory`: the node cannot hold the copies of the values.
+/// - `Reading`, `Unreadable`: a value is not in memory.
 pub(crate) fn collect_keys(
     ex: &mut Executor,
     token: DeferredToken,
@@ -281,6 +287,21 @@ pub(crate) fn collect_keys(
     let small_bytes = ex.core.host.memory_margin().min(UNCHECKED_BYTES as u64);
     if bytes > ex.core.host.room().max(small_bytes as usize) {
         return Err(MigrateFailure::NoMemory);
+    }
+    if ex.core.engine.has_cold() {
+        if keys
+            .iter()
+            .filter(|key| !ex.core.prefetch_key(db, key))
+            .count()
+            > 0
+        {
+            return Err(MigrateFailure::Reading);
+        }
+        let loaded = keys
+            .iter()
+            .try_for_each(|key| ex.core.engine.load_cold(db, key));
+        ex.core.release_prefetched();
+        loaded.map_err(|_| MigrateFailure::Unreadable)?;
     }
     let current = CurrentKeys::for_write(ex).map_err(|_| MigrateFailure::NotLeading)?;
     let (out, slots) = dump_keys(current, db, keys);

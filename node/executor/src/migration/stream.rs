@@ -30,7 +30,10 @@
 //! Between durable shards, the stream ends with one `PING LIBRARY piece...` per function library.
 
 mod blocks;
+mod cold;
 mod long_key;
+
+pub(super) use cold::ColdReads;
 
 use super::exec::Flow;
 use crate::account::{Account, Buffer};
@@ -40,6 +43,7 @@ use crate::table::{Entry, Run, Table};
 use blocks::Blocks;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Offer, SPREAD};
+use holdfast_engine::tier::{ColdKey, ColdRef};
 use holdfast_engine::types::rebuild;
 use holdfast_engine::{
     Command, Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink,
@@ -121,6 +125,7 @@ struct Inner {
     caused_bytes: u64,
     long_bytes: u64,
     deferred: BTreeMap<u16, Deferred>,
+    cold: cold::Queue,
     keys: u64,
     /// Keys not yet written to `ready`. All belong to `chunk_db`.
     chunk: KeyChunk,
@@ -135,6 +140,14 @@ impl Inner {
     fn put(&mut self, db: u16, argv: &[&[u8]]) {
         self.end_chunk();
         self.ready.write(&self.account, db, argv);
+    }
+
+    /// Returns the place for effects that must follow all keys so far.
+    fn tail(&mut self) -> (&mut Blocks, &Account) {
+        if self.cold.tail().is_none() {
+            self.end_chunk();
+        }
+        (self.cold.tail().unwrap_or(&mut self.ready), &self.account)
     }
 
     fn put_encoded(&mut self, db: u16, command: Buffer) {
@@ -197,8 +210,7 @@ impl Inner {
         if deferred.keys.is_empty()
             && let Some(deferred) = self.deferred.remove(&slot)
         {
-            self.end_chunk();
-            self.ready.append(deferred.effects);
+            self.tail().0.append(deferred.effects);
         }
     }
 }
@@ -241,13 +253,11 @@ impl Stream {
         inner.ready.bytes() + inner.chunk.len()
     }
 
-    /// Returns the size of the effects that wait for a frozen key. They have no position yet.
+    /// Returns the size of the effects that wait for a frozen or cold key. They have no position yet.
     pub(crate) fn deferred_bytes(&self) -> usize {
-        self.lock()
-            .deferred
-            .values()
-            .map(|it| it.effects.bytes())
-            .sum()
+        let inner = self.lock();
+        let frozen: usize = inner.deferred.values().map(|it| it.effects.bytes()).sum();
+        frozen + inner.cold.effect_bytes()
     }
 
     /// Returns what writes have added so far: their effects, and the keys that had to precede them.
@@ -281,7 +291,10 @@ impl Stream {
         inner.caused_bytes += command_len(argv);
         match inner.deferred.get_mut(&slot) {
             Some(deferred) => deferred.effects.write(&inner.account, db, argv),
-            None => inner.put(db, argv),
+            None => {
+                let (blocks, account) = inner.tail();
+                blocks.write(account, db, argv);
+            }
         }
     }
 
@@ -423,6 +436,15 @@ impl SnapshotSink for KeySink {
         next
     }
 
+    fn cold(&mut self, db: u16, slot: u16, key: &[u8], expire_at_ms: Option<u64>, cold: ColdRef) {
+        let key = ColdKey {
+            db,
+            key: key.into(),
+            cold,
+        };
+        self.stream.lock().cold.push(key, slot, expire_at_ms);
+    }
+
     fn on_early(&mut self, value: ValueRef<'_>) {
         self.stream.lock().caused_bytes += value.full_bytes() as u64;
     }
@@ -445,7 +467,8 @@ impl SnapshotSink for KeySink {
     /// snapshots share one scan of the keyspace, so this value also slows down the others, which
     /// would otherwise queue keys here faster than the link can send them.
     fn pending_bytes(&self) -> usize {
-        self.stream.gathered() + self.flow.in_flight() as usize
+        let cold_bytes = self.stream.lock().cold.bytes;
+        cold_bytes + self.stream.gathered() + self.flow.in_flight() as usize
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -655,7 +678,10 @@ impl Target<'_> {
         };
         match self.engine.execute_foreign(command, foreign) {
             Outcome::Done => Ok(()),
-            Outcome::Failed => Err(String::from_utf8_lossy(&reply).trim_end().to_string()),
+            Outcome::Failed => Err(match self.engine.take_read_failure() {
+                Some(failure) => failure.to_string(),
+                None => String::from_utf8_lossy(&reply).trim_end().to_string(),
+            }),
             Outcome::Block(_) => Err(format!("'{}' would wait", command.spec.name)),
         }
     }

@@ -39,6 +39,7 @@ pub use crate::core::files::{
     Databases, Failure, Framing, GraphsIn, GraphsOut, LoadRequest, Loaded, LogIn, LogOut, RdbIn,
     RdbOut, SaveRequest, SyncPolicy,
 };
+pub use holdfast_store::flatten::Flattener;
 
 use crate::core::Core;
 use crate::mailbox::DeferredToken;

@@ -9,7 +9,8 @@ use crate::persistence::rdb::aux_fields::{
 use crate::persistence::rdb::save::{Keys, Saving, is_full, save_request, write_sizes};
 use crate::persistence::{DATA_REPLACED, SaveRequest, delay_us};
 use holdfast_raft_log::Condition;
-use holdfast_rdb::{RdbVersion, RdbWriter};
+use holdfast_rdb::{ColdMode, RdbVersion, RdbWriter};
+use holdfast_store::flatten;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -119,17 +120,24 @@ pub(crate) fn begin_snapshot(
 /// Like [`begin_snapshot`], whether or not the data is complete and current.
 pub(super) fn begin_unverified_snapshot(
     ex: &mut Executor,
-    request: SaveRequest,
+    mut request: SaveRequest,
     version: RdbVersion,
     keys: Keys,
 ) -> Result<Saving, String> {
     ex.flush_effects();
     let (for_replicas, is_log_base) = (request.send.is_some(), request.is_log_base);
+    request.cold = flatten::Options {
+        version,
+        compress: ex.core.config.yes("rdbcompression"),
+        limits: ex.core.engine.config().limits,
+        memory_bytes: ex.core.used_memory(),
+    };
     let out = ex.core.host.create_rdb(request);
     let out = out.map_err(|e| e.to_string())?;
     let writer = begin_rdb(ex, version, keys == Keys::None, for_replicas, is_log_base);
     let mut sink = holdfast_rdb::RdbSink::of(writer);
     sink.is_for_disk = !for_replicas;
+    sink.cold = ColdMode::Export;
     Ok(ex.persist.begin_saving(&mut ex.core, out, sink, keys))
 }
 

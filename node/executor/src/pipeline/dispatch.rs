@@ -63,7 +63,7 @@ impl Executor {
             } else if self.migrate.is_paused_for(PauseId::HandOver) {
                 // During a leadership transfer, commands executed now would not be logged.
                 Some(Wait::Route)
-            } else if !is_logged && self.migrate.holds_import(&self.core, id, argv) {
+            } else if !is_logged && self.migrate.holds_import(&mut self.core, id, argv) {
                 Some(Wait::Import)
             } else {
                 self.scripts.is_paused().then_some(Wait::Script)

@@ -5,7 +5,7 @@ use holdfast_control::rdb_reader::read_from;
 use holdfast_control::sync_files::{DiskSpace, Kept, Pieces, SyncFiles};
 use holdfast_engine::types::TypeLimits;
 use holdfast_executor::mailbox::{Account, Charge};
-use holdfast_executor::persistence::{Framing, LoadRequest, RdbIn, RdbOut, SaveRequest};
+use holdfast_executor::persistence::{Flattener, Framing, LoadRequest, RdbIn, RdbOut, SaveRequest};
 use holdfast_ids::{JobId, SlotRanges};
 use holdfast_raft_log::disk::{Taken, create_for, sync_names, write_back_parts};
 use holdfast_rdb::{Draft, DumpCodec, Event, Packer, RdbReader, RdbVersion, ReadOptions};
@@ -95,12 +95,39 @@ fn unlink(path: &Path) -> io::Result<Option<File>> {
     Ok(last)
 }
 
-/// Packs a draft, and transfers its charge to the output.
-fn pack(packer: &mut Packer, draft: Draft, mut charge: Charge) -> (Vec<u8>, Charge) {
-    charge.resize(draft.packing_bytes().max(charge.bytes()));
-    let bytes = packer.pack(draft);
-    charge.resize(bytes.capacity());
-    (bytes, charge)
+/// Passes the bytes of the incoming drafts and of their cold values to `out`. Returns the checksum
+/// that ends the file, or `None` if the save was cancelled.
+fn pack(
+    request: &SaveRequest,
+    drafts: &Receiver<Message>,
+    is_given_up: &GivenUp,
+    mut out: impl FnMut(Vec<u8>, Charge) -> io::Result<()>,
+) -> io::Result<Option<[u8; 8]>> {
+    let (mut packer, mut flattener) = (Packer::new(request.checksum), Flattener::new(request.cold));
+    let mut references = request.account.charge(0);
+    loop {
+        let (draft, mut charge, _queued) = match drafts.recv() {
+            Ok(Message::Draft(draft, charge, queued)) => (draft, Some(charge), queued),
+            Ok(Message::Finish) => return Ok(Some(packer.seal())),
+            Err(_) => return Ok(None),
+        };
+        flattener.write(draft, |draft| {
+            // One draft can stand for all cold values.
+            if *is_given_up.lock().unwrap_or_else(PoisonError::into_inner) {
+                return Err(cancelled());
+            }
+            let mut charge = charge.take().unwrap_or_else(|| request.account.charge(0));
+            charge.resize(draft.packing_bytes().max(charge.bytes()));
+            let bytes = packer.pack(draft);
+            charge.resize(bytes.capacity());
+            out(bytes, charge)
+        })?;
+        references.resize(flattener.memory_bytes());
+    }
+}
+
+fn cancelled() -> io::Error {
+    io::Error::other("the save was cancelled")
 }
 
 /// A chunk of a file for replicas. Small chunks are not charged.
@@ -188,26 +215,22 @@ fn write(
     is_given_up: &GivenUp,
 ) -> io::Result<bool> {
     let mut file = create_for(&request.temporary, &request.path)?;
-    let mut packer = Packer::new(request.checksum);
     let mut taken = Taken::default();
-    loop {
-        match drafts.recv() {
-            Ok(Message::Draft(draft, charge, _queued)) => {
-                let (bytes, _charge) = pack(&mut packer, draft, charge);
-                file.write_all(&bytes)?;
-                let len = bytes.len();
-                drop(bytes);
-                if request.incremental_sync
-                    && let Some(parts) = taken.add(len)
-                {
-                    write_back_parts(&file, parts)?;
-                }
-            }
-            Ok(Message::Finish) => break,
-            Err(_) => return Ok(false),
+    let packed = pack(request, drafts, is_given_up, |bytes, _charge| {
+        file.write_all(&bytes)?;
+        let len = bytes.len();
+        drop(bytes);
+        if request.incremental_sync
+            && let Some(parts) = taken.add(len)
+        {
+            write_back_parts(&file, parts)?;
         }
-    }
-    file.write_all(&packer.seal())?;
+        Ok(())
+    });
+    let Some(checksum) = packed? else {
+        return Ok(false);
+    };
+    file.write_all(&checksum)?;
     if request.as_commands {
         drop(file);
         match write_commands(&request.temporary, request.notes_time, &request.account) {
@@ -328,7 +351,6 @@ fn transmit(
     to: &SyncSender<Chunk>,
     is_given_up: &GivenUp,
 ) -> io::Result<bool> {
-    let mut packer = Packer::new(request.checksum);
     let mark = match framing {
         Framing::Mark(mark) => mark,
         Framing::Length => {
@@ -364,19 +386,10 @@ fn transmit(
     if to.send((head, None)).is_err() {
         return Ok(false);
     }
-    loop {
-        let (bytes, charge) = match drafts.recv() {
-            Ok(Message::Draft(draft, charge, _queued)) => pack(&mut packer, draft, charge),
-            Ok(Message::Finish) => break,
-            Err(_) => return Ok(false),
-        };
-        if to.send((bytes, Some(charge))).is_err() {
-            return Ok(false);
-        }
-    }
-    Ok(to
-        .send(([&packer.seal()[..], &mark].concat(), None))
-        .is_ok())
+    let checksum = pack(request, drafts, is_given_up, |bytes, charge| {
+        to.send((bytes, Some(charge))).map_err(|_| cancelled())
+    })?;
+    Ok(checksum.is_some_and(|it| to.send(([&it[..], &mark].concat(), None)).is_ok()))
 }
 
 impl FileOut {
@@ -675,6 +688,7 @@ mod tests {
             notes_time: false,
             account: Account::default(),
             send: None,
+            cold: Default::default(),
         };
         let save = |is_given_up: bool| {
             let (to, drafts) = sync_channel(1);

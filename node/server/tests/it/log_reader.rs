@@ -18,7 +18,7 @@ fn now_ms() -> u64 {
 }
 
 /// Sends a request until the reply is not `TRYAGAIN`.
-fn call(client: &mut Client, request: Request) -> Result<Vec<u8>, FeedError> {
+pub fn call(client: &mut Client, request: Request) -> Result<Vec<u8>, FeedError> {
     let began = std::time::Instant::now();
     loop {
         match client.run(&request.words().join(" ")) {
@@ -67,7 +67,7 @@ pub fn pin(client: &mut Client, which: Which) -> Snapshot {
 }
 
 /// Downloads and releases a snapshot.
-fn download(client: &mut Client, &Snapshot { id, len, .. }: &Snapshot) -> Vec<u8> {
+pub fn download(client: &mut Client, &Snapshot { id, len, .. }: &Snapshot) -> Vec<u8> {
     let mut file = Vec::new();
     while (file.len() as u64) < len {
         let offset = file.len() as u64;

@@ -99,6 +99,7 @@ mod succession;
 mod synced;
 mod tiering;
 mod tiering_durable;
+mod tiering_exports;
 mod tls;
 mod tools;
 mod upgrades;

@@ -25,14 +25,14 @@ fn shell(cluster: &Cluster, script: &str) -> (bool, String) {
 }
 
 #[track_caller]
-fn succeeds(cluster: &Cluster, script: &str) -> String {
+pub fn succeeds(cluster: &Cluster, script: &str) -> String {
     let (success, output) = shell(cluster, script);
     assert!(success, "{script}\n{output}");
     output
 }
 
 #[track_caller]
-fn fails(cluster: &Cluster, script: &str, part: &str) {
+pub fn fails(cluster: &Cluster, script: &str, part: &str) {
     let (success, output) = shell(cluster, script);
     assert!(!success && output.contains(part), "{script}\n{output}");
 }

@@ -49,6 +49,12 @@ const INHERITED: [&str; 5] = [
     "rdb-version-check",
     "rdbchecksum",
 ];
+/// Directives that they inherit with tiering, because the data may not fit into memory.
+const TIERING: [&str; 3] = [
+    "ext-storage-enabled",
+    "ext-storage-max-spill-size",
+    "maxmemory",
+];
 /// Maximum number of digest comparisons. Keys that expire between the two digests cause spurious
 /// mismatches.
 const DIGESTS: usize = 10;
@@ -180,7 +186,10 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
     let credentials = credentials.map_err(|e| format!("{}: {e}", making.display()))?;
     let start = |what, log: &str, own: &[(&str, &str)]| {
         let inherited = INHERITED.map(|name| (name, config.get(name)));
-        let directives = [own, &inherited].concat();
+        let mut directives = [own, &inherited].concat();
+        if config.yes("ext-storage-enabled") {
+            directives.extend(TIERING.map(|name| (name, config.get(name))));
+        }
         Helper::start(what, making.join(log), &credentials, &directives)
     };
     let kind = if files.has_log { "append-only" } else { "RDB" };
@@ -285,7 +294,7 @@ fn check_databases(loaded: &Facts) -> Result<(), String> {
 fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
     let limit = config.maxmemory_bytes();
     let evicts = config.get("maxmemory-policy") != "noeviction";
-    match evicts && limit > 0 && loaded.memory.used > limit {
+    match evicts && limit > 0 && loaded.memory.used > limit.saturating_add(loaded.memory.disk) {
         true => Err(format!(
             "the data needs {}, but maxmemory is {}: the durable server would evict keys. Raise \
              maxmemory, or override by adding --maxmemory 0 to this command",

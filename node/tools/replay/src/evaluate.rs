@@ -15,6 +15,7 @@ use crate::groups::Groups;
 use crate::spool::{Action, Spool, Step, Totals};
 use crate::{Error, Key, parallel};
 use holdfast_engine::derived::WalkCursor;
+use holdfast_engine::tier::Stored;
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::SlotSet;
 use holdfast_rdb::DumpCodec;
@@ -282,7 +283,9 @@ pub(crate) fn emit_keys(engine: &Engine, emit: Emit<'_>) -> Result<(), Error> {
         while let Some(from) = cursor {
             let mut result = Ok(());
             cursor = engine.walk_stored(db, from, &mut |name| {
-                if let (Ok(()), Some((value, expire_at_ms))) = (&result, engine.stored(db, name)) {
+                if let (Ok(()), Some((Stored::Resident(value), expire_at_ms))) =
+                    (&result, engine.stored(db, name))
+                {
                     emitted += 1;
                     result = emit(Key {
                         db,

@@ -1,12 +1,13 @@
 //! What this node keeps for the readers that it has served recently. Everything here is bounded,
 //! and is lost in a restart.
 
+use super::flat::Flat;
 use super::slots::Span;
 use super::snapshots::Content;
 use crate::durable::app::Shard;
 use holdfast_executor::durability::readers::{NOTE_INTERVAL_MS, retention};
 use holdfast_executor::executor::Executor;
-use holdfast_feed::PIN_MS;
+use holdfast_feed::{PIN_MS, Snapshot, Which};
 use holdfast_raft_log::{RetentionSource, spawn};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,6 +25,10 @@ struct Pin {
     id: u64,
     content: Content,
     used: Instant,
+    /// Set if the file is a key file.
+    flat: Option<Arc<Flat>>,
+    /// Set until the reader, which was asked to try again, repeats this request.
+    unclaimed: Option<(Which, Snapshot)>,
 }
 
 impl Pin {
@@ -65,8 +70,14 @@ impl State {
             .min()
     }
 
-    fn pin(&mut self, id: u64, content: Content, used: Instant) {
-        self.pins.push(Pin { id, content, used });
+    fn pin(&mut self, id: u64, content: Content, flat: Option<Arc<Flat>>, used: Instant) {
+        self.pins.push(Pin {
+            id,
+            content,
+            used,
+            flat,
+            unclaimed: None,
+        });
         if self.pins.len() > PINS_MAX {
             self.pins.sort_by_key(|it| it.used);
             self.pins.remove(0);
@@ -95,9 +106,9 @@ impl Readers {
     }
 
     /// Returns a random ID, so that no other node or later process serves another file for it.
-    pub(super) fn pin(&self, content: Content) -> u64 {
+    pub(super) fn pin(&self, content: Content, flat: Option<Arc<Flat>>) -> u64 {
         let (id, mut state) = (rand::random::<u64>() >> 1, self.lock());
-        state.pin(id, content, Instant::now());
+        state.pin(id, content, flat, Instant::now());
         if !std::mem::replace(&mut state.is_expiring, true) {
             let readers = self.clone();
             let expire = move || readers.lock().expire(Instant::now());
@@ -110,11 +121,23 @@ impl Readers {
         id
     }
 
-    pub(super) fn renew(&self, id: u64) -> Option<Content> {
+    pub(super) fn renew(&self, id: u64) -> Option<(Content, Option<Arc<Flat>>)> {
         let mut state = self.lock();
         let pin = state.pins.iter_mut().find(|it| it.id == id)?;
         pin.used = Instant::now();
-        Some(pin.content.clone())
+        Some((pin.content.clone(), pin.flat.clone()))
+    }
+
+    /// Keeps a pin for the next attempt of a request. Otherwise each could start on a newer file.
+    pub(super) fn leave(&self, which: Which, snapshot: Snapshot) {
+        if let Some(pin) = self.lock().pins.iter_mut().find(|it| it.id == snapshot.id) {
+            pin.unclaimed = Some((which, snapshot));
+        }
+    }
+
+    pub(super) fn claim(&self, which: Which) -> Option<Snapshot> {
+        let take = |pin: &mut Pin| pin.unclaimed.take_if(|it| it.0 == which);
+        self.lock().pins.iter_mut().find_map(take).map(|it| it.1)
     }
 
     pub(super) fn release(&self, id: u64) {
@@ -196,8 +219,8 @@ mod tests {
     #[test]
     fn pins_are_limited_and_expire() {
         let (mut state, start) = (State::default(), Instant::now());
-        state.pin(99, None, start + HOLD);
-        (0..20).for_each(|id| state.pin(id, None, start));
+        state.pin(99, None, None, start + HOLD);
+        (0..20).for_each(|id| state.pin(id, None, None, start));
         assert_eq!(state.pins.len(), PINS_MAX);
         assert_eq!(state.expire(start + PIN), Some(HOLD));
         assert_eq!(state.needed(start + PIN), Some(0));

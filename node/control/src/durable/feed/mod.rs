@@ -4,6 +4,7 @@
 //! Any data node can serve any request from its own files, and keeps no cursor for a reader.
 
 mod admission;
+mod flat;
 mod holds;
 mod positions;
 mod read;

@@ -1,5 +1,6 @@
 //! Serves snapshot files, so that a slow reader costs no memory.
 
+use super::flat::Flat;
 use super::positions::STEP_BYTES;
 use super::{Feed, POLL, Result, WAIT, try_again, unreadable};
 use crate::blocking::run_blocking;
@@ -121,6 +122,26 @@ impl Trailer {
 
 impl Feed {
     pub async fn pin_snapshot(&self, which: Which) -> Result<Snapshot> {
+        let (readers, began) = (&self.shard.readers, Instant::now());
+        let snapshot = match readers.claim(which) {
+            Some(snapshot) => snapshot,
+            None => self.pin_file(which).await?,
+        };
+        while let Some((_, flat)) = readers.renew(snapshot.id) {
+            if let Some(len) = flat.map_or(Some(Ok(snapshot.len)), |it| it.length()) {
+                let len = len.inspect_err(|_| readers.release(snapshot.id))?;
+                return Ok(Snapshot { len, ..snapshot });
+            }
+            if began.elapsed() > WAIT {
+                readers.leave(which, snapshot);
+                break;
+            }
+            sleep(POLL).await;
+        }
+        Err(try_again("The snapshot is not ready yet"))
+    }
+
+    async fn pin_file(&self, which: Which) -> Result<Snapshot> {
         let since = match which {
             Which::Since(index) => index,
             Which::Latest | Which::Oldest => 0,
@@ -138,7 +159,9 @@ impl Feed {
                 }
             };
             if let Some((snapshot, content)) = found {
-                let id = self.shard.readers.pin(content);
+                let key_file = content.clone().filter(|it| it.0.attached_bytes() > 0);
+                let flat = key_file.map(|(info, mask)| Flat::start(self.clone(), info, mask));
+                let id = self.shard.readers.pin(content, flat);
                 return Ok(Snapshot { id, ..snapshot });
             }
             self.group
@@ -164,6 +187,7 @@ impl Feed {
         {
             let described = match &content {
                 None if floor == 0 => self.describe_empty().await.map(|it| Some((it, None))),
+                Some(info) if self.is_superseded_damage(info) => continue,
                 Some(info) if info.last.index >= floor => self.describe(info).await,
                 _ => continue,
             };
@@ -174,6 +198,14 @@ impl Feed {
             }
         }
         Ok(usable)
+    }
+
+    /// Returns whether an older snapshot has a damaged segment. Only newer ones get repaired values.
+    fn is_superseded_damage(&self, info: &SnapshotInfo) -> bool {
+        self.group
+            .latest_snapshot()
+            .is_some_and(|it| it.path != info.path)
+            && info.attachments().iter().any(|it| it.is_damaged())
     }
 
     async fn describe_empty(&self) -> Result<Snapshot> {
@@ -239,15 +271,9 @@ impl Feed {
 
     pub async fn fetch(&self, id: u64, offset: u64) -> Result<Vec<u8>> {
         match self.shard.readers.renew(id) {
-            Some(Some((info, mask))) => {
-                let mut bytes = self.read_file(&info, offset, FETCH_BYTES).await?;
-                mask.apply(
-                    &mut bytes,
-                    info.len.saturating_sub(offset).saturating_sub(FETCH_BYTES),
-                );
-                Ok(bytes)
-            }
-            Some(None) => {
+            Some((_, Some(flat))) => flat.fetch(self, offset).await,
+            Some((Some((info, mask)), None)) => self.read_masked(&info, &mask, offset).await,
+            Some((None, None)) => {
                 let mut file = empty_file();
                 Ok(file.split_off(offset.min(file.len() as u64) as usize))
             }
@@ -255,6 +281,20 @@ impl Feed {
                 "Snapshot {id} is not pinned on this node"
             ))),
         }
+    }
+
+    pub async fn read_masked(
+        &self,
+        info: &SnapshotInfo,
+        mask: &Mask,
+        offset: u64,
+    ) -> Result<Vec<u8>> {
+        let mut bytes = self.read_file(info, offset, FETCH_BYTES).await?;
+        mask.apply(
+            &mut bytes,
+            info.len.saturating_sub(offset).saturating_sub(FETCH_BYTES),
+        );
+        Ok(bytes)
     }
 
     async fn read_file(&self, info: &SnapshotInfo, offset: u64, len: u64) -> Result<Vec<u8>> {

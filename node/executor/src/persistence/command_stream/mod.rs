@@ -2,10 +2,12 @@
 //! `replication/replica/apply.rs` executes the commands.
 
 pub(crate) mod large_arguments;
+pub(crate) mod prefetch;
 
 use crate::core::observer::KeySlots;
 use crate::persistence::command_stream::large_arguments::LargeArguments;
 use bytes::Bytes;
+use holdfast_engine::tier::ReadFailure;
 use holdfast_resp::RequestParser;
 
 /// A buffer that a large command has grown beyond this capacity is shrunk after that command.
@@ -134,6 +136,8 @@ pub(crate) enum Stop {
     Garbled(String),
     /// The next command calls an unknown script.
     LacksScript,
+    /// The next command needs a cold value that cannot be read.
+    Unreadable(Box<ReadFailure>),
     /// The shard cannot accept the next command or its transaction. Contains the message to log.
     NotForShard(String),
     /// A write has failed, and `propagation-error-behavior` forbids executing later ones.

@@ -540,6 +540,7 @@ pub(crate) fn save_request(core: &Core, path: PathBuf, temporary: PathBuf) -> Sa
         notes_time: false,
         send: None,
         account: core.budget.buffers.clone(),
+        cold: Default::default(),
     }
 }
 

@@ -60,9 +60,10 @@ pub(super) fn is_transfer_due(ex: &Executor) -> bool {
     // With a small dataset that wait is short. So unless the delay is configured explicitly, it
     // is scaled to the data size.
     let most_s = core.config.size("repl-diskless-sync-delay") as u64;
+    let bytes = core.used_memory() + core.engine.tier_stats().cold_bytes;
     let delay_s = match core.config.is_given("repl-diskless-sync-delay") {
         true => most_s,
-        false => most_s.min(core.used_memory() / BYTES_PER_DELAY_SECOND),
+        false => most_s.min(bytes / BYTES_PER_DELAY_SECOND),
     };
     let enough = core.config.size("repl-diskless-sync-max-replicas");
     let now_s = core.now.unix_us / 1_000_000;

@@ -1,6 +1,7 @@
 //! Executes a primary's replication stream, or the commands of an append-only file.
 
 use super::StreamAt;
+use super::cold::{awaits_spilling, awaits_values};
 use super::failed_writes::report_failed_write;
 use super::logged_sync::{log_origin, place_in_stream};
 use super::replay_script::{
@@ -135,6 +136,7 @@ impl Upstream {
                     up.lacks_script = true;
                 }
             }
+            Stop::Unreadable(failure) => self.note_unreadable(core, link, &failure),
             Stop::AfterFailure => {
                 tracing::error!("{AFTER_FAILURE}");
                 if let Some(up) = self.linked(link) {
@@ -213,6 +215,7 @@ pub(crate) fn apply_stream(ex: &mut Executor, link: u64, bytes: &[u8]) -> Option
     let waits = ex.scripts.is_paused()
         || ex.is_paused_by_clients()
         || holds_all_writes(&ex.core)
+        || awaits_spilling(&ex.core)
         || ex.core.settings.mode.is_durable() && !has_room_in_log(&ex.core);
     let result = stream.execute(bytes, |stream, data| match waits {
         true => Ok(0),
@@ -220,6 +223,9 @@ pub(crate) fn apply_stream(ex: &mut Executor, link: u64, bytes: &[u8]) -> Option
     });
     let is_asked_for = std::mem::take(&mut stream.is_asked);
     let is_cut_short = std::mem::take(&mut stream.is_cut_short);
+    if !is_cut_short && !waits {
+        ex.core.release_prefetched();
+    }
     ex.upstream.put_stream(link, stream);
     if let Err(stop) = result {
         let before = ex.upstream.unapplied(&ex.core);
@@ -291,6 +297,8 @@ fn execute_stream(ex: &mut Executor, stream: &mut Incoming, data: &[u8]) -> Resu
     }
     ex.core.engine.config_mut().names_redis = names_redis;
     ex.core.engine.config_mut().follows_redis = false;
+    // Any such failure has been reported as a failed write.
+    ex.core.engine.take_read_failure();
     let done = pass.done;
     (stream.parser, stream.large) = (parser, large);
     result.map(|()| done)
@@ -326,6 +334,13 @@ fn execute_commands(
         }
         let argv = pass.argv(parser, stream.seen);
         let name = argv.first().copied().unwrap_or_default();
+        if ex.core.engine.has_cold()
+            && !stream.is_file
+            && awaits_values(&mut ex.core, stream.db, &argv, &data[end..], pass.done > 0)?
+        {
+            stream.is_cut_short = true;
+            return Ok(());
+        }
         if pass.asks_for_file
             && lacks_script(&mut ex.core, &mut ex.scripts, &argv, stream.in_transaction)
         {

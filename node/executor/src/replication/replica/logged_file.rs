@@ -109,6 +109,9 @@ pub(crate) fn log_file_piece(
     if ex.upstream.link(link).is_none() {
         return Taken::End(SyncEnd::GivenUp);
     }
+    if matches!(piece, Loaded::Keys(_)) && super::cold::awaits_spilling(&ex.core) {
+        return Taken::Later(piece);
+    }
     let is_ready = log_long_keys(ex) && has_room_in_log(&ex.core);
     let next = ex.upstream.link(link).and_then(|up| up.long.front());
     let adds_data = next.is_some_and(|it| it.collection.is_some())

@@ -16,6 +16,7 @@
 mod ahead;
 pub(crate) mod apply;
 pub(crate) mod cluster;
+mod cold;
 pub(crate) mod failed_writes;
 mod failure;
 pub(crate) mod link;
@@ -268,7 +269,7 @@ pub(crate) struct PrimaryConn {
     has_renewed: bool,
     /// The executed offset at which the stream last failed to parse.
     garbled_at: Option<u64>,
-    /// Parsing failed twice at the same offset, so a full sync is requested.
+    /// Parsing failed twice at the same offset, or a cold value is damaged, so a full sync is requested.
     is_garbled: bool,
     /// Until this journal position is durable, the offset in the log may refer to the stream of a
     /// previous primary.

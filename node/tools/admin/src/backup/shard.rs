@@ -17,7 +17,7 @@ use holdfast_archive::{
 use holdfast_client::Target;
 use holdfast_feed::{self as feed, Batch, FeedError, LogInfo, Position, Read, Request, Start};
 use holdfast_ids::ShardId;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
@@ -37,6 +37,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// exceeds this size and this multiple of that snapshot's size.
 const REPLAY_BYTES: u64 = 1 << 30;
 const REPLAY_FACTOR: u64 = 4;
+/// The upload of a tiered shard is large. By default, it waits until the log has reached this
+/// fraction of the previous one, but only for this long, so that old data still expires.
+const TIERED_LOG_DIVISOR: u64 = 4;
+const TIERED_EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// What a shard's thread shares with the main thread.
 #[derive(Default)]
@@ -45,6 +49,7 @@ pub struct Control {
     pub read_bytes: AtomicU64,
     /// The primary's memory usage.
     pub memory_bytes: AtomicU64,
+    pub is_tiered: AtomicBool,
     pub cancel: Flag,
     /// The chain's first progress marker, once the chain has a snapshot. Otherwise 0.
     pub ready_ms: AtomicU64,
@@ -493,8 +498,9 @@ impl<'scope, 'env> Copier<'scope, 'env> {
             return Err(ArchiveError::Invalid(fault).into());
         }
         let waited = self.snapshot_at.elapsed();
+        let by_volume = !options.is_schedule_given && self.context.control.is_tiered.load(SeqCst);
         let is_due = self.fault.is_some()
-            || self.view(|it| is_snapshot_due(it, waited, options.snapshot_every));
+            || self.view(|it| is_snapshot_due(it, waited, options.snapshot_every, by_volume));
         if options.follow && is_idle && is_due {
             self.upload_start = self.view(|it| (it.next_segment, it.log_bytes));
             let (context, chain, cancel) = (self.context, self.chain, self.cancel_upload.clone());
@@ -566,12 +572,14 @@ impl Drop for Copier<'_, '_> {
 }
 
 /// A shard without writes needs no further snapshot. `waited` also counts constant times.
-fn is_snapshot_due(chain: &Chain, waited: Duration, every: Duration) -> bool {
+fn is_snapshot_due(chain: &Chain, waited: Duration, every: Duration, by_volume: bool) -> bool {
     chain.snapshots.last().is_some_and(|last| {
         let log_bytes = chain.log_bytes - last.log_bytes;
         let age = Duration::from_millis(chain.end.time_ms.abs_diff(last.mark.time_ms));
         let is_long = log_bytes > REPLAY_BYTES.max(REPLAY_FACTOR * last.object.bytes);
         let has_writes = log_bytes > 0 && chain.end.position.index > last.mark.position.index;
+        let is_short = by_volume && log_bytes < last.object.bytes / TIERED_LOG_DIVISOR;
+        let every = if is_short { TIERED_EVERY } else { every };
         has_writes && (age.max(waited) >= every || is_long)
     })
 }

@@ -36,6 +36,7 @@ pub struct SourceShard {
     pub has_primary: bool,
     /// False for a lone empty node, which may be about to join another shard.
     pub is_in_use: bool,
+    pub is_tiered: bool,
     /// Includes cold values.
     pub memory_bytes: u64,
     /// The addresses of the data nodes that have answered, if only to reject the login. The primary
@@ -140,6 +141,9 @@ impl Source {
             id: id.or_else(|| primary?.id().parse().ok())?,
             is_durable: shard.is_durable,
             has_primary: primary.is_some(),
+            is_tiered: primary
+                .and_then(|it| it.report.as_ref())
+                .is_some_and(|it| it.usage.cold_bytes > 0),
             is_in_use: !slots.is_empty() || cluster.has_data(shard) || shard.log.members.len() > 1,
             memory_bytes: primary
                 .and_then(|it| it.report.as_ref())

@@ -98,6 +98,7 @@ impl<'scope, 'env> Workers<'scope, 'env> {
             control
                 .read_bytes
                 .store(read_bytes.max(READ_BYTES_MIN), SeqCst);
+            control.is_tiered.store(shard.is_tiered, SeqCst);
             control.memory_bytes.store(shard.memory_bytes, SeqCst);
             if !shard.nodes.is_empty() {
                 lock(&control.nodes).clone_from(&shard.nodes);

@@ -192,7 +192,8 @@ impl Facts {
             keys: info.keyspace(),
             databases,
             libraries: number("number_of_libraries"),
-            memory_bytes: number("used_memory").unwrap_or(0),
+            memory_bytes: number("used_memory").unwrap_or(0)
+                + number("ext_storage_cold_bytes").unwrap_or(0),
             memory: Memory::read(info),
             progress: Progress::read(info),
             connections: number("total_connections_received").unwrap_or(0),

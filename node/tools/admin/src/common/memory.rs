@@ -3,7 +3,15 @@
 use super::screen::bytes;
 use holdfast_client::{Info, Place};
 
-/// The memory fields of `INFO`.
+const RESIDENT_FIELDS: [&str; 5] = [
+    "ext_storage_resident_small_bytes",
+    "ext_storage_resident_large_bytes",
+    "ext_storage_resident_field_ttl_bytes",
+    "ext_storage_resident_indexed_bytes",
+    "ext_storage_resident_type_bytes",
+];
+
+/// The memory fields of `INFO`. With tiering, sizes and limits include the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// Bytes that count towards `maxmemory`.
@@ -16,6 +24,10 @@ pub struct Memory {
     pub host_limit: u64,
     /// Whether `maxmemory-policy` evicts keys, as opposed to refusing writes.
     pub evicts: bool,
+    /// The part of `used` that is only on disk.
+    pub cold: u64,
+    /// The part of the limits that is disk space.
+    pub disk: u64,
     /// Keys evicted since startup.
     pub evicted_keys: u64,
 }
@@ -24,12 +36,35 @@ impl Memory {
     pub fn read(info: &Info) -> Memory {
         let number = |name| info.number(name).unwrap_or(0);
         let policy = info.get("maxmemory_policy");
+        let evicts = policy.is_some_and(|policy| policy != "noeviction");
+        let (cold, maxmemory) = (number("ext_storage_cold_bytes"), number("maxmemory"));
+        let used = number("used_memory").saturating_sub(number("mem_not_counted_for_evict"));
+        let resident: u64 = RESIDENT_FIELDS.into_iter().map(number).sum();
+        // Free disk space does not help once data that cannot spill fills the memory. A replica then
+        // exceeds its limit, and a server that evicts needs room for that data to double.
+        let can_spill = info.get("ext_storage_state") == Some("on")
+            && (maxmemory == 0
+                || (resident * (1 + u64::from(evicts))).max(used / 5 * 4) <= maxmemory);
+        let disk = match number("ext_storage_capacity_bytes") {
+            _ if !can_spill => cold,
+            0 => u64::MAX,
+            capacity => capacity,
+        };
+        let with_disk = |limit: u64| {
+            if limit == 0 {
+                0
+            } else {
+                limit.saturating_add(disk)
+            }
+        };
         Memory {
-            used: number("used_memory").saturating_sub(number("mem_not_counted_for_evict")),
-            dataset: number("used_memory_dataset"),
-            limit: number("maxmemory"),
-            host_limit: number("memory_limit"),
-            evicts: policy.is_some_and(|policy| policy != "noeviction"),
+            used: used + cold,
+            dataset: number("used_memory_dataset") + cold,
+            limit: with_disk(maxmemory),
+            host_limit: with_disk(number("memory_limit")),
+            evicts,
+            cold,
+            disk,
             evicted_keys: number("evicted_keys"),
         }
     }
@@ -51,9 +86,13 @@ impl Memory {
             true => "evict keys",
             false => "refuse writes",
         };
+        let limit = match self.disk {
+            0 => "maxmemory",
+            _ => "maxmemory plus tiering capacity",
+        };
         Err(format!(
-            "{place} needs about {} for the data, but its maxmemory is {}: it would \
-             {consequence}. Raise maxmemory, or override with --ignore-maxmemory",
+            "{place} needs about {} for the data, but its {limit} is {}: it would \
+             {consequence}. Raise {limit}, or override with --ignore-maxmemory",
             bytes(needed),
             bytes(self.limit)
         ))
@@ -68,6 +107,23 @@ impl Memory {
                 bytes(needed),
                 bytes(self.host_limit)
             )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_space_counts_while_values_can_spill() {
+        for (state, resident, limit) in [("on", 10, 1100), ("on", 101, 400), ("full", 10, 400)] {
+            let memory = Memory::read(&Info::from(format!(
+                "used_memory:110\r\nmaxmemory:100\r\next_storage_state:{state}\r\n\
+                 ext_storage_cold_bytes:300\r\next_storage_capacity_bytes:1000\r\n\
+                 ext_storage_resident_small_bytes:{resident}\r\n"
+            )));
+            assert_eq!((memory.used, memory.limit), (410, limit));
         }
     }
 }

@@ -23,8 +23,9 @@ use user::User;
 pub const DEFAULT_USER: &[u8] = b"default";
 
 /// Limits that suit only some machines or numbers of nodes. Elsewhere they stop writes or evict.
-pub const LIMITS: [&str; 3] = [
+pub const LIMITS: [&str; 4] = [
     "durability-min-voters",
+    "ext-storage-capacity",
     "maxmemory",
     "min-replicas-to-write",
 ];

@@ -262,11 +262,14 @@ fn primaries(entry: &Target, is_cluster: bool) -> Result<Vec<Info>, ClientError>
 fn meets(primary: &Info, name: &str, value: &str) -> bool {
     let field = |name| primary.number(name).unwrap_or(0);
     let limit: u64 = value.trim_end_matches('%').parse().unwrap_or(0);
+    let memory = Memory::read(primary);
+    let used = memory.used - memory.cold;
     match name {
+        "ext-storage-capacity" => memory.used <= limit,
         "maxmemory" if value.ends_with('%') => {
-            Memory::read(primary).used <= (field("total_system_memory") / 100).saturating_mul(limit)
+            used <= (field("total_system_memory") / 100).saturating_mul(limit)
         }
-        "maxmemory" => Memory::read(primary).used <= limit,
+        "maxmemory" => used <= limit,
         "min-replicas-to-write" => field("connected_slaves") >= limit,
         _ => field("durability_voters") >= limit,
     }

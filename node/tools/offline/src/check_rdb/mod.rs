@@ -3,6 +3,7 @@
 //! Output and exit status match `valkey-check-rdb`, and the program can also be invoked under that
 //! name.
 
+mod key_file;
 mod stats;
 
 use holdfast_engine::catalog::Kind;
@@ -111,6 +112,7 @@ struct Options {
     stats: bool,
     format: Format,
     output: Option<PathBuf>,
+    export: Option<PathBuf>,
     version: bool,
 }
 
@@ -127,6 +129,7 @@ impl Options {
             match word.as_str() {
                 "--stats" => options.stats = true,
                 "--output" => options.output = Some(rest.next()?.into()),
+                "--export" => options.export = Some(rest.next()?.into()),
                 "--format" => {
                     options.format = match rest.next()?.as_str() {
                         "table" => Format::Table,
@@ -157,7 +160,11 @@ struct Seen {
 }
 
 fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
-    let name = options.file.display();
+    if let Some(to) = &options.export {
+        key_file::export(&options.file, to)?;
+    }
+    let path = options.export.as_ref().unwrap_or(&options.file);
+    let name = path.display();
     writeln!(out, "[offset 0] Checking RDB file {name}")?;
     let mut seen = Seen::default();
     let mut reader = RdbReader::with_options(ReadOptions {
@@ -165,7 +172,7 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
         skip_modules: true,
         ..ReadOptions::default()
     });
-    let result = match File::open(&options.file) {
+    let result = match key_file::open(path) {
         Ok(file) => read(options, file, &mut reader, &mut seen, out)?,
         Err(_) => Err(None),
     };
@@ -200,7 +207,7 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
 /// Reads the whole file. The inner error is the RDB error, or `None` if reading the file failed.
 fn read(
     options: &Options,
-    mut file: File,
+    mut file: impl Read,
     reader: &mut RdbReader,
     seen: &mut Seen,
     out: &mut dyn Write,
@@ -211,7 +218,10 @@ fn read(
         let n = match file.read(&mut chunk) {
             Ok(n) => n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-            Err(_) => return Ok(Err(None)),
+            Err(e) => {
+                eprintln!("{e}");
+                return Ok(Err(None));
+            }
         };
         if n == 0 {
             return Ok(reader.end_of_input().map_err(Some));

@@ -114,7 +114,12 @@ impl Pair {
         let sink = self.engine.snapshot_finish(id).unwrap();
         let mut sink = sink.into_any().downcast::<RdbSink>().unwrap();
         sink.writer.finish();
-        sink.writer.take()
+        let (file, mut copy) = (sink.writer.take(), Vec::new());
+        let mut walker = holdfast_rdb::walk::Walker::default();
+        walker.feed(&file);
+        walker.advance(&mut copy).unwrap();
+        assert!(copy == file[..file.len() - 8], "the walker knows each type");
+        file
     }
 
     /// Loads an RDB file into a new engine.

@@ -1,0 +1,163 @@
+//! Serves a key file and its segments as one standard RDB file, which is never stored.
+//!
+//! Its length takes a pass over the key file. Its bytes are produced as the reader asks for them,
+//! and from the start again if the reader goes back by more than one request.
+
+use super::snapshots::Mask;
+use super::{Feed, Result, WAIT, try_again};
+use crate::blocking::run_blocking;
+use holdfast_engine::tier::SegmentInfo;
+use holdfast_feed::{FETCH_BYTES, FeedError};
+use holdfast_raft_log::{SnapshotInfo, spawn};
+use holdfast_store::flatten::{KeyFile, Source};
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// The state of one pinned key file.
+pub struct Flat {
+    info: SnapshotInfo,
+    mask: Mask,
+    len: OnceLock<Result<u64>>,
+    cursor: Mutex<Option<Cursor>>,
+}
+
+fn failed(error: impl Display) -> FeedError {
+    FeedError::Other(format!("Cannot export the snapshot: {error}"))
+}
+
+struct Cursor {
+    file: KeyFile,
+    /// How much of the key file has been read.
+    fed: u64,
+    needs_input: bool,
+    /// The output from `start` to `end`.
+    pieces: VecDeque<Vec<u8>>,
+    start: u64,
+    end: u64,
+}
+
+impl Cursor {
+    /// Produces about one reply's worth of output, and drops what precedes `offset`.
+    fn advance(&mut self, offset: u64) -> io::Result<()> {
+        let until = self.end.min(offset) + FETCH_BYTES;
+        loop {
+            while let Some(len) = self.pieces.front().map(|it| it.len() as u64)
+                && self.start + len <= offset
+            {
+                self.start += len;
+                self.pieces.pop_front();
+            }
+            if self.end >= until {
+                return Ok(());
+            }
+            let Some(piece) = self.file.poll()? else {
+                self.needs_input = true;
+                return Ok(());
+            };
+            self.end += piece.len() as u64;
+            self.pieces.push_back(piece);
+        }
+    }
+
+    fn copy(&self, offset: u64) -> Vec<u8> {
+        let (mut out, mut skip) = (Vec::new(), (offset - self.start) as usize);
+        for piece in &self.pieces {
+            let rest = piece.get(skip..).unwrap_or_default();
+            skip = skip.saturating_sub(piece.len());
+            out.extend_from_slice(&rest[..rest.len().min(FETCH_BYTES as usize - out.len())]);
+        }
+        out
+    }
+}
+
+impl Flat {
+    /// Starts to determine the length.
+    pub(super) fn start(feed: Feed, info: SnapshotInfo, mask: Mask) -> Arc<Flat> {
+        tracing::debug!("Flattening a key file");
+        let flat = Arc::new(Flat {
+            info,
+            mask,
+            len: OnceLock::new(),
+            cursor: Mutex::new(None),
+        });
+        let shared = flat.clone();
+        spawn(async move {
+            let len = shared.measure(&feed).await;
+            shared.len.get_or_init(|| len);
+        });
+        flat
+    }
+
+    /// Returns the length of the output, once it is known.
+    pub(super) fn length(&self) -> Option<Result<u64>> {
+        self.len.get().cloned()
+    }
+
+    fn open(&self) -> KeyFile {
+        let files = self.info.attachments();
+        let open = move |segment: SegmentInfo| -> io::Result<Arc<dyn Source>> {
+            let at = files.binary_search_by_key(&segment.id, |it| it.meta().id);
+            let at = at
+                .map_err(|_| io::Error::other("it has a damaged value that is not repaired yet"))?;
+            Ok(Arc::new(holdfast_store::handle_of(files[at].clone())))
+        };
+        KeyFile::new(self.info.len, Box::new(open))
+    }
+
+    async fn measure(self: &Arc<Self>, feed: &Feed) -> Result<u64> {
+        let (mut file, mut fed, mut len) = (self.open(), 0, 0);
+        while !file.is_finished() {
+            if Arc::strong_count(self) == 1 {
+                return Err(failed("it is no longer pinned"));
+            }
+            let input = feed.read_masked(&self.info, &self.mask, fed).await?;
+            fed += input.len() as u64;
+            let work = move || -> io::Result<(u64, KeyFile)> {
+                file.feed(&input)?;
+                Ok((len + file.measure()?, file))
+            };
+            (len, file) = run_blocking(work).await.map_err(failed)?;
+        }
+        Ok(len)
+    }
+
+    pub(super) async fn fetch(&self, feed: &Feed, offset: u64) -> Result<Vec<u8>> {
+        let len = self
+            .length()
+            .ok_or_else(|| try_again("The snapshot is not ready yet"))??;
+        if offset >= len {
+            return Ok(Vec::new());
+        }
+        let (began, mut kept) = (Instant::now(), self.cursor.lock().await);
+        let usable = kept.take().filter(|it| it.start <= offset);
+        let mut cursor = usable.unwrap_or_else(|| Cursor {
+            file: self.open(),
+            fed: 0,
+            needs_input: true,
+            pieces: VecDeque::new(),
+            start: 0,
+            end: 0,
+        });
+        while cursor.end < offset + FETCH_BYTES && !cursor.file.is_finished() {
+            if cursor.end < offset && began.elapsed() > WAIT {
+                *kept = Some(cursor);
+                return Err(try_again("The snapshot is being read up to that offset"));
+            }
+            if std::mem::take(&mut cursor.needs_input) {
+                let input = feed.read_masked(&self.info, &self.mask, cursor.fed).await?;
+                cursor.fed += input.len() as u64;
+                cursor.file.feed(&input).map_err(failed)?;
+            }
+            let work = move || cursor.advance(offset).map(|()| cursor);
+            cursor = run_blocking(work).await.map_err(failed)?;
+        }
+        if cursor.end > len || cursor.file.is_finished() != (cursor.end == len) {
+            return Err(failed("its length differs from the announced one"));
+        }
+        Ok(kept.insert(cursor).copy(offset))
+    }
+}

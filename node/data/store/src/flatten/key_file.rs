@@ -1,0 +1,149 @@
+//! Converts a key file to a standard RDB file. The same key file always gives the same bytes.
+
+use super::Source;
+use super::backlog::{Backlog, Reference};
+use crate::record::HEADER_BYTES;
+use holdfast_engine::tier::SegmentInfo;
+use holdfast_rdb::walk::{Found, Walker};
+use holdfast_rdb::{Checksum, RdbVersion, RdbWriter};
+use std::io;
+use std::sync::Arc;
+
+/// What a record has besides the key and the standard value: its header, and the payload's flags.
+const OVERHEAD_BYTES: usize = HEADER_BYTES + 1;
+
+/// Finds a segment that the key file declares.
+pub type Opener = Box<dyn FnMut(SegmentInfo) -> io::Result<Arc<dyn Source>> + Send>;
+
+/// Call [`KeyFile::feed`], and then [`KeyFile::poll`] until it returns `None`.
+pub struct KeyFile {
+    walker: Walker,
+    open: Opener,
+    segments: Vec<(u128, Arc<dyn Source>)>,
+    backlog: Backlog,
+    /// Whether all collected values must be written before the walk continues.
+    is_at_trailer: bool,
+    is_finished: bool,
+    sum: Checksum,
+    /// The length of the standard records of all cold values so far.
+    cold_bytes: u64,
+}
+
+fn damaged(why: &str) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("invalid key file: {why}"),
+    )
+}
+
+impl KeyFile {
+    /// `len` is the length of the key file.
+    pub fn new(len: u64, open: Opener) -> KeyFile {
+        KeyFile {
+            walker: Walker::default(),
+            open,
+            segments: Vec::new(),
+            backlog: Backlog::new(len),
+            is_at_trailer: false,
+            is_finished: false,
+            sum: Checksum::new(),
+            cold_bytes: 0,
+        }
+    }
+
+    /// # Errors
+    /// Empty `bytes` mean that the key file has ended too early.
+    pub fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.walker.feed(bytes);
+        match bytes.is_empty() {
+            true => Err(damaged("it is truncated")),
+            false => Ok(()),
+        }
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.is_finished
+    }
+
+    /// Returns the next bytes of the output, or `None` at its end or if more input is needed.
+    ///
+    /// # Errors
+    /// Fails if the key file is damaged, or a value cannot be read. It must not be called again.
+    pub fn poll(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.advance(true)
+    }
+
+    /// Consumes the input without reading any segment, in place of [`KeyFile::poll`]. The results
+    /// add up to the length of the output.
+    ///
+    /// # Errors
+    /// Fails if the key file is damaged.
+    pub fn measure(&mut self) -> io::Result<u64> {
+        let mut len = 0;
+        while let Some(bytes) = self.advance(false)? {
+            len += bytes.len() as u64;
+        }
+        Ok(len + std::mem::take(&mut self.cold_bytes))
+    }
+
+    fn advance(&mut self, reads: bool) -> io::Result<Option<Vec<u8>>> {
+        let mut out = Vec::new();
+        while out.is_empty() && !self.is_finished {
+            // Spans become due only where the walker stops, which is between records.
+            if let Some(span) = self.backlog.take_span(self.is_at_trailer) {
+                let mut writer = RdbWriter::fragment(RdbVersion::V80, false);
+                match reads {
+                    true => span.write(&mut writer)?,
+                    false => span.write_selections(&mut writer),
+                }
+                writer.select_db(self.walker.db());
+                out = writer.take();
+                break;
+            }
+            self.is_at_trailer = false;
+            match self.walker.advance(&mut out).map_err(|why| damaged(&why))? {
+                Some(found) => self.on_found(found)?,
+                None => break,
+            }
+        }
+        if out.is_empty() {
+            return Ok(None);
+        }
+        self.sum.update(&out);
+        if self.is_finished {
+            out.extend_from_slice(&self.sum.value().to_le_bytes());
+        }
+        Ok(Some(out))
+    }
+
+    fn on_found(&mut self, found: Found) -> io::Result<()> {
+        match found {
+            Found::Segment(info) => self.segments.push((info.id, (self.open)(info)?)),
+            Found::Cold {
+                expire_at_ms,
+                access,
+                location,
+                key_len,
+                head_len,
+            } => {
+                let segment = self.segments.get(location.segment as usize);
+                let value_len = (location.len as usize).checked_sub(OVERHEAD_BYTES + key_len);
+                let ((id, source), value_len) = segment
+                    .zip(value_len)
+                    .ok_or_else(|| damaged("malformed location"))?;
+                self.cold_bytes += (head_len + value_len) as u64;
+                let reference = Reference {
+                    offset: location.offset,
+                    len: location.len,
+                    db: self.walker.db(),
+                    expire_at_ms,
+                    access,
+                };
+                self.backlog.push(*id, || source.clone(), reference);
+            }
+            Found::Trailer => self.is_at_trailer = true,
+            Found::End => self.is_finished = true,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,320 @@
+//! Saves, replication, backups and slot migration of cold values.
+
+use crate::harness::router::slot_of;
+use crate::harness::{Client, Cluster, NodeRef, wait_until};
+use crate::log_reader::{call, download, info, pin};
+use crate::point_in_time::{fails, succeeds};
+use holdfast_feed::{FETCH_BYTES, Request, Which};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const TIERED: &str = "ext-storage-enabled yes";
+const DURABLE: &str = "durability quorum";
+const SMALL: &str = "maxmemory 16mb";
+const KEYS: usize = 300;
+/// [`KEYS`] values of this size are more than twice of [`SMALL`].
+const LONG: usize = 120_000;
+
+fn server(cluster: &mut Cluster, config: &[&str]) -> NodeRef {
+    let node = cluster.add_node(&[&["cluster-enabled no", "save \"\""][..], config].concat());
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    wait_until("writes", || client.run("FLUSHDB").is_ok());
+    if config.contains(&TIERED) {
+        wait_tiering(&mut client);
+    }
+    node
+}
+
+fn wait_tiering(client: &mut Client) {
+    wait_until("tiering", || {
+        client.info("ext_storage", "ext_storage_state").as_deref() == Some("on")
+    });
+}
+
+fn figure(client: &mut Client, name: &str) -> usize {
+    let text = client.info("ext_storage", &format!("ext_storage_{name}"));
+    text.unwrap().parse().unwrap()
+}
+
+/// Writes [`KEYS`] strings of `len` bytes and one value of each other type, all in one slot.
+fn fill(client: &mut Client, len: usize) {
+    let mut lines =
+        Vec::from_iter((0..KEYS).map(|n| format!("SETRANGE {{t}}{n} {} {n:03}", len - 3)));
+    lines.extend(
+        [
+            "EXPIRE {t}7 100000",
+            "HSET {t}h f v",
+            "RPUSH {t}l a b",
+            "SADD {t}s a b",
+            "ZADD {t}z 1 a",
+            "XADD {t}x 1-1 f v",
+            "JSON.SET {t}j $ [1,2]",
+        ]
+        .map(String::from),
+    );
+    for line in &lines {
+        client
+            .send(&Vec::from_iter(line.split(' ').map(str::as_bytes)))
+            .unwrap();
+    }
+    for _ in &lines {
+        client.receive().unwrap();
+    }
+    assert_eq!(client.ask("DBSIZE"), (KEYS + 6).to_string());
+}
+
+fn spill(client: &mut Client) {
+    wait_until("cold values", || {
+        client.run("DEBUG EXT-STORAGE SPILL");
+        figure(client, "cold_keys") >= KEYS
+    });
+}
+
+/// Changes keys from `first` on, with and without reading their values.
+fn change(client: &mut Client, first: usize) {
+    for n in (first..first + 40).step_by(4) {
+        client.ask(&format!("APPEND {{t}}{n} tail"));
+        client.ask(&format!("EXPIRE {{t}}{} 100000", n + 1));
+        client.ok(&format!("SET {{t}}{} new", n + 2));
+        client.ok(&format!("RENAME {{t}}{} {{t}}renamed{n}", n + 3));
+    }
+}
+
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
+    let all = paths.flat_map(|it| {
+        if it.is_dir() {
+            files(&it, extension)
+        } else {
+            vec![it]
+        }
+    });
+    all.filter(|it| it.extension().is_some_and(|it| it == extension))
+        .collect()
+}
+
+fn damage_segments(dir: &Path) {
+    for path in files(dir, "segment") {
+        let mut bytes = fs::read(&path).unwrap();
+        bytes.iter_mut().step_by(500).for_each(|it| *it ^= 1);
+        fs::write(path, bytes).unwrap();
+    }
+}
+
+fn wait_persistence(client: &mut Client, field: &str, value: &str) {
+    wait_until(field, || {
+        client.info("persistence", field).as_deref() == Some(value)
+    });
+}
+
+#[test]
+fn saves_and_rewrites_contain_cold_values() {
+    for (config, command) in [
+        (&[TIERED][..], "SAVE"),
+        (&[TIERED, "rdbcompression no"], "BGSAVE"),
+        (
+            &[TIERED, "appendonly yes", "aof-use-rdb-preamble no"],
+            "BGREWRITEAOF",
+        ),
+    ] {
+        let mut cluster = Cluster::new();
+        let node = server(&mut cluster, config);
+        let mut client = cluster.client(node);
+        for db in [0, 3] {
+            client.ok(&format!("SELECT {db}"));
+            fill(&mut client, 1000);
+        }
+        let digest = client.ask("DEBUG DIGEST");
+        spill(&mut client);
+        client.ask(command);
+        for field in [
+            "aof_rewrite_scheduled",
+            "aof_rewrite_in_progress",
+            "rdb_bgsave_in_progress",
+        ] {
+            wait_persistence(&mut client, field, "0");
+        }
+        wait_persistence(&mut client, "aof_last_bgrewrite_status", "ok");
+        assert_eq!(figure(&mut client, "sync_reads"), 0);
+        cluster.kill(node);
+        cluster.configure(node, "ext-storage-enabled no");
+        cluster.start(node);
+        let mut client = cluster.client(node);
+        wait_persistence(&mut client, "loading", "0");
+        assert_eq!(client.ask("DEBUG DIGEST"), digest, "{command}");
+    }
+}
+
+#[test]
+fn a_damaged_value_fails_saves_and_migrate() {
+    let mut cluster = Cluster::new();
+    let [node, target] = [(); 2].map(|()| server(&mut cluster, &[TIERED]));
+    let mut client = cluster.client(node);
+    fill(&mut client, 1000);
+    spill(&mut client);
+    let migrate = format!("MIGRATE 127.0.0.1 {}", cluster.port(target));
+    client.ok(&format!("{migrate} {{t}}1 0 60000"));
+    assert_eq!(cluster.client(target).ask("STRLEN {t}1"), "1000");
+
+    damage_segments(cluster.node_dir(node));
+    client.error("SAVE");
+    cluster.wait_log(node, "cannot read the cold value");
+    assert!(files(cluster.node_dir(node), "rdb").is_empty());
+    assert!(
+        client
+            .error(&format!("{migrate} {{t}}2 0 60000"))
+            .contains("IOERR")
+    );
+    assert_eq!(client.ask("EXISTS {t}2"), "1");
+}
+
+fn replicate(config: &[&str]) {
+    let mut cluster = Cluster::steady();
+    let nodes = [&[TIERED, SMALL][..], config].map(|it| server(&mut cluster, it));
+    let [mut primary, mut replica] = nodes.map(|it| cluster.client(it));
+    fill(&mut primary, LONG);
+    spill(&mut primary);
+    primary.ok("CONFIG SET rdb-key-save-delay 10000000");
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {}", cluster.port(nodes[0])));
+    cluster.wait_log(nodes[0], "Starting BGSAVE for SYNC");
+    change(&mut primary, 0);
+    primary.ok("CONFIG SET rdb-key-save-delay 0");
+    wait_until("the sync", || primary.ask("WAIT 1 100") == "1");
+    assert!(figure(&mut replica, "cold_keys") > KEYS / 3);
+
+    spill(&mut replica);
+    change(&mut primary, 100);
+    wait_until("the stream", || primary.ask("WAIT 1 100") == "1");
+    assert_eq!(
+        [&mut primary, &mut replica].map(|it| figure(it, "sync_reads")),
+        [0, 0]
+    );
+    cluster.wait_same_data(&nodes);
+}
+
+#[test]
+fn a_plain_replica_copies_more_than_its_memory() {
+    replicate(&[TIERED, SMALL]);
+}
+
+#[test]
+fn a_durable_replica_copies_more_than_its_memory() {
+    replicate(&[TIERED, SMALL, DURABLE]);
+}
+
+fn move_slot(durability: &str) {
+    let mut cluster = Cluster::steady();
+    let nodes = [(); 2].map(|()| cluster.add_node(&[TIERED, SMALL, durability]));
+    cluster.start_all();
+    let [mut source, mut target] = nodes.map(|it| cluster.client(it));
+    source.ok("CLUSTER SET-CONFIG-EPOCH 1");
+    target.ok("CLUSTER SET-CONFIG-EPOCH 2");
+    cluster.add_slots(nodes[0], 1, 16383);
+    cluster.add_slots(nodes[1], 0, 0);
+    cluster.meet_all();
+    cluster.wait_healthy();
+    wait_tiering(&mut source);
+    wait_tiering(&mut target);
+    fill(&mut source, LONG);
+    spill(&mut source);
+
+    let (slot, id) = (slot_of(b"t"), cluster.id(nodes[1]));
+    source.ok("CONFIG SET rdb-key-save-delay 1000000");
+    source.ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {id}"
+    ));
+    wait_until("the first value", || figure(&mut source, "reads") > 0);
+    change(&mut source, 0);
+    let digest = source.ask("DEBUG DIGEST");
+    let sync_reads = figure(&mut source, "sync_reads");
+    source.ok("CONFIG SET rdb-key-save-delay 0");
+    cluster.wait("the move", |it| it.primary_of(slot) == nodes[1]);
+    assert_eq!(figure(&mut source, "sync_reads"), sync_reads);
+    assert!(figure(&mut target, "cold_keys") > KEYS / 3);
+    wait_until("the keys", || target.ask("DBSIZE") != "0");
+    assert_eq!(target.ask("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn a_slot_larger_than_memory_moves_between_plain_nodes() {
+    move_slot("durability async");
+}
+
+#[test]
+fn a_slot_larger_than_memory_moves_between_durable_shards() {
+    move_slot(DURABLE);
+}
+
+#[test]
+fn a_backup_is_restored_into_less_memory() {
+    let mut cluster = Cluster::steady();
+    let nodes = [(); 2].map(|()| server(&mut cluster, &[TIERED, SMALL, DURABLE]));
+    fill(&mut cluster.client(nodes[0]), LONG);
+    let [from, to] = nodes.map(|it| cluster.port(it));
+    succeeds(
+        &cluster,
+        &format!("holdfast backup archive --from 127.0.0.1:{from}"),
+    );
+    succeeds(
+        &cluster,
+        &format!("holdfast restore archive --to 127.0.0.1:{to}"),
+    );
+    cluster.wait_same_data(&nodes);
+}
+
+#[test]
+fn a_key_file_is_served_and_exported_as_standard_rdb() {
+    let mut cluster = Cluster::steady();
+    let node = server(&mut cluster, &[TIERED, DURABLE]);
+    let mut client = cluster.client(node);
+    fill(&mut client, 10_000);
+    spill(&mut client);
+    client.ok("SET resident value");
+    let (digest, last) = (client.ask("DEBUG DIGEST"), info(&mut client).last.index);
+    let snapshot = pin(&mut client, Which::Since(last));
+    let id = snapshot.id;
+    let parts = [2 * FETCH_BYTES, 5, 5].map(|offset| {
+        (
+            offset as usize,
+            call(&mut client, Request::Fetch { id, offset }).unwrap(),
+        )
+    });
+    let file = download(&mut client, &snapshot);
+    assert!(
+        parts
+            .iter()
+            .all(|(at, part)| !part.is_empty() && file[*at..].starts_with(part))
+    );
+    fs::write(cluster.dir().join("served.rdb"), file).unwrap();
+
+    cluster.kill(node);
+    let key_file = files(cluster.node_dir(node), "snapshot")
+        .into_iter()
+        .max()
+        .unwrap();
+    assert!(key_file.metadata().unwrap().len() < snapshot.len / 10);
+    let check = format!("holdfast check-rdb {}", key_file.display());
+    assert!(succeeds(&cluster, &check).contains("307 keys read"));
+    succeeds(&cluster, &format!("{check} --export exported.rdb"));
+    fails(
+        &cluster,
+        &format!("{check} --export exported.rdb"),
+        "exists",
+    );
+    for name in ["served.rdb", "exported.rdb"] {
+        let copy = server(&mut cluster, &[]);
+        fs::copy(
+            cluster.dir().join(name),
+            cluster.node_dir(copy).join("dump.rdb"),
+        )
+        .unwrap();
+        cluster.client(copy).ok("DEBUG RELOAD NOSAVE");
+        assert_eq!(cluster.client(copy).ask("DEBUG DIGEST"), digest, "{name}");
+    }
+
+    damage_segments(cluster.node_dir(node));
+    fails(&cluster, &check, "is damaged");
+    fails(&cluster, &format!("{check} --export bad.rdb"), "is damaged");
+    assert!(!cluster.dir().join("bad.rdb").exists());
+}
