@@ -26,6 +26,7 @@ Usage: cargo sim [OPTION]...
                      server: a durable server, with clients that are not cluster-aware (one in seven)
                      shapes: the planner founds a cluster and takes it through random shapes (two in 21)
                      forwarding: clients of a proxy and of surviving nodes must not notice faults (one in 17)
+  --tiering on|off   whether the nodes move values to disk (default: in one seed in three)
   --shards N         instead, form one cluster of N shards (at least 2) that then loses a zone
   --jobs N           seeds to run in parallel (default: the number of CPUs)
   --planted          inject each known bug in turn, and count the seeds that catch it
@@ -99,11 +100,21 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("own_clock_trusted", Subject::Server),
     ("read_before_applied", Subject::Server),
     ("confirmation_reused", Subject::Server),
+    ("segment_deleted_early", Subject::Server),
+    ("segment_not_synced", Subject::Server),
+    ("stale_install", Subject::Server),
     ("silent_nodes_omitted", Subject::Shapes),
     ("stale_draft_committed", Subject::Shapes),
     ("lost_session", Subject::Forwarding),
     ("recovered_for_neighbour", Subject::Forwarding),
     ("missing_fence", Subject::Forwarding),
+];
+
+/// Injecting one of these bugs turns tiering on by default.
+const TIERING_BUGS: [&str; 3] = [
+    "segment_deleted_early",
+    "segment_not_synced",
+    "stale_install",
 ];
 
 struct Options {
@@ -113,6 +124,7 @@ struct Options {
     explore: Option<u32>,
     soak: Option<Duration>,
     subject: Option<Subject>,
+    tiering: Option<bool>,
     shards: Option<usize>,
     jobs: usize,
     injected: bool,
@@ -175,6 +187,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
         explore: None,
         soak: None,
         subject: None,
+        tiering: None,
         shards: None,
         jobs: std::thread::available_parallelism().map_or(1, usize::from),
         injected: false,
@@ -205,6 +218,10 @@ fn parse(args: &[String]) -> Result<Options, String> {
                 let text = value()?;
                 o.subject = Some(subject(text).ok_or_else(|| format!("{text} is not a subject"))?);
             }
+            "--tiering" => match value()?.as_str() {
+                text @ ("on" | "off") => o.tiering = Some(text == "on"),
+                text => return Err(format!("{text} is neither on nor off")),
+            },
             "--plant" => {
                 let name = value()?;
                 if !INJECTED.iter().any(|(known, _)| known == name) {
@@ -254,6 +271,7 @@ pub fn main() -> ExitCode {
     let run_of = |seed| Run {
         seed,
         subject: options.subject.unwrap_or(subject_of(seed)),
+        tiering: options.tiering,
         bug: options.inject.as_deref(),
     };
     if let Some(seed) = options.seed {
@@ -295,7 +313,14 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
         holdfast_engine::inject(mistake);
     }
     crate::sim::steps::observe();
-    let plan = Plan::of(seed, subject);
+    let mut plan = Plan::of(seed, subject);
+    let needs_tiering = options
+        .inject
+        .as_deref()
+        .is_some_and(|it| TIERING_BUGS.contains(&it));
+    if let Some(is_on) = options.tiering.or(needs_tiering.then_some(true)) {
+        plan.set_tiering(is_on);
+    }
     if options.plan {
         print!("{plan}");
     }
@@ -392,7 +417,8 @@ fn many<'a>(runs: impl Iterator<Item = Run<'a>>, options: &Options) -> ExitCode 
     for run in &failed {
         println!("replay: {}", run.replay());
     }
-    let is_long = done >= rare_states::SEEDS_MIN && options.subject.is_none();
+    let is_long =
+        done >= rare_states::SEEDS_MIN && options.subject.is_none() && options.tiering.is_none();
     if is_long && !unreached.0.is_empty() {
         println!("FAILED: no seed reached {}", unreached.0.join(", "));
         return ExitCode::FAILURE;
@@ -411,6 +437,7 @@ fn runs_with<'a>(
     options.seeds().map(move |seed| Run {
         seed,
         subject,
+        tiering: options.tiering,
         bug: Some(bug),
     })
 }

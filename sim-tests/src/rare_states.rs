@@ -23,10 +23,21 @@ const STATES: &[(&str, &str)] = &[
     ("quarantines", "Their keys are quarantined"),
     ("snapshot_waits", "a snapshot waits for its turn"),
     ("resyncs", "Replacing this node's data"),
+    ("failed_removals", "failed to remove an unused segment"),
 ];
 
 /// The states that the simulator counts itself.
-const COUNTED: [&str; 1] = ["settings_moves"];
+const COUNTED: [&str; 9] = [
+    "settings_moves",
+    "spilled_values",
+    "async_reads",
+    "cleaned_bytes",
+    "failed_spills",
+    "failed_reads",
+    "repaired_values",
+    "segments_in_key_files",
+    "transferred_segment_samples",
+];
 
 /// Returns the counter of the state in which a node logs `message`.
 pub fn of_message(message: &str) -> Option<&'static str> {

@@ -13,6 +13,8 @@ use std::time::Duration;
 pub struct Run<'a> {
     pub seed: u64,
     pub subject: Subject,
+    /// Overrides the plan.
+    pub tiering: Option<bool>,
     pub bug: Option<&'a str>,
 }
 
@@ -20,6 +22,9 @@ impl Run<'_> {
     fn args(&self) -> Vec<String> {
         let seed = self.seed.to_string();
         let mut args = vec!["--seed", &seed, "--subject", name_of(self.subject)];
+        if let Some(is_on) = self.tiering {
+            args.extend(["--tiering", if is_on { "on" } else { "off" }]);
+        }
         args.extend(self.bug.iter().flat_map(|bug| ["--plant", bug]));
         args.into_iter().map(str::to_owned).collect()
     }

@@ -6,18 +6,19 @@ use super::logins;
 use super::looks::Looks;
 use super::memory::{self, Heap};
 use super::server_subject::SENTINEL_PORT;
+use super::tiering;
 use super::watch::Watch;
 use super::world::Machine;
-use crate::disk::INJECTED_ERROR;
+use crate::disk::{INJECTED_ERROR, SimDisk};
 use crate::plan::{Fault, Plan, Subject, Target, Thread};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_control::clock::Clock;
 use holdfast_control::proxy;
 use holdfast_executor::config::{self, Config, Settings};
-use holdfast_executor::executor::{Executor, Host, engine_config};
+use holdfast_executor::executor::{Executor, Host, TierIo, engine_config};
 use holdfast_executor::mailbox::{
-    ControlOut, ExecutorHandle, ExecutorInbox, Wake, control_queue, executor_queue,
+    ControlOut, ExecutorHandle, ExecutorInbox, ToExecutor, Wake, control_queue, executor_queue,
 };
 use holdfast_executor::persistence::{
     LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
@@ -28,13 +29,14 @@ use holdfast_shard::entry::Level;
 use holdfast_shard::finalized::Finalized;
 use madsim::task::NodeId;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// The nodes whose control plane does not listen yet. Dropping a sender starts the executor.
 static STARTING: Mutex<BTreeMap<NodeId, oneshot::Sender<()>>> = Mutex::new(BTreeMap::new());
@@ -46,9 +48,23 @@ struct SimHost {
     /// Simulated time to load an RDB file.
     load: Duration,
     heap: Arc<Heap>,
+    disk: SimDisk,
+    /// Notified when the store for cold values needs a turn.
+    tier_wake: Arc<Notify>,
 }
 
 impl SimHost {
+    /// Returns a host without persistence files.
+    fn new(machine: &Machine) -> SimHost {
+        SimHost {
+            files: None,
+            load: Duration::ZERO,
+            heap: machine.heap.clone(),
+            disk: machine.disk.clone(),
+            tier_wake: Arc::default(),
+        }
+    }
+
     fn files(&self) -> io::Result<&Files> {
         self.files
             .as_ref()
@@ -73,6 +89,20 @@ impl Host for SimHost {
 
     fn seed(&self) -> u64 {
         madsim::rand::random()
+    }
+
+    fn tier_io(&self) -> Option<TierIo> {
+        let wake = self.tier_wake.clone();
+        Some(TierIo {
+            disk: Arc::new(self.disk.clone()),
+            wake: Arc::new(move || wake.notify_one()),
+        })
+    }
+
+    fn claim_tier_dir(&self, parent: &Path) -> io::Result<PathBuf> {
+        let dir = parent.join("ext-storage");
+        self.disk.core().remove_dir_all(&dir)?;
+        Ok(dir)
     }
 
     fn create_rdb(&self, request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
@@ -129,6 +159,16 @@ impl Host for SimHost {
     }
 }
 
+/// Starts one turn for each burst of notifications. A simulated timer fires once for every poll, so
+/// a turn for each notification would multiply them.
+async fn forward_wakes(wake: Arc<Notify>, executor: ExecutorHandle) -> Infallible {
+    loop {
+        wake.notified().await;
+        // A full queue causes a turn anyway.
+        let _ = executor.try_send(ToExecutor::Wake);
+    }
+}
+
 /// Creates the executor of a simulated process.
 fn executor(
     config: Config,
@@ -173,11 +213,7 @@ pub async fn standalone(machine: Machine) -> io::Result<()> {
         .map_err(io::Error::other)?;
     let clock = Clock::skewed(machine.skew_ms);
     let (_handle, inbox) = executor_queue(Wake::Channel);
-    let host = SimHost {
-        files: None,
-        load: Duration::ZERO,
-        heap: machine.heap.clone(),
-    };
+    let host = SimHost::new(&machine);
     let executor = executor(config, ControlOut::default(), clock, host)?;
     serve(&machine, executor, inbox, clock).await
 }
@@ -256,6 +292,7 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
     .flat_map(|(name, value)| [format!("--{name}"), (*value).to_string()])
     .chain(logins::arguments(plan))
     .chain(memory::arguments(plan))
+    .chain(tiering::arguments(plan))
     .collect()
 }
 
@@ -303,6 +340,7 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     .flat_map(|(name, value)| [format!("--{name}"), (*value).to_string()])
     .chain(logins::arguments(plan))
     .chain(memory::arguments(plan))
+    .chain(tiering::arguments(plan))
     .collect()
 }
 
@@ -336,10 +374,12 @@ fn outside_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
 /// Runs one process of a durable node from start to exit, and records an unexpected exit as a
 /// problem. `since` is the start time of the run.
 pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Instant, watch: Watch) {
-    let index = machine.index;
     let words = arguments(&plan, &machine, machine.release.launch());
     let load = Duration::from_micros(plan.load_us);
-    let ended = run(&machine, &words, load, |handle| watch.over(index, handle)).await;
+    let ended = run(&machine, &words, load, |handle| {
+        watch.over(machine.clone(), handle)
+    })
+    .await;
     let is_injected = |error: &io::Error| error.to_string().contains(INJECTED_ERROR);
     let may_end = may_end(&plan) || ended.as_ref().is_err_and(is_injected);
     note_end(ended, &record, &machine, since, may_end);
@@ -388,11 +428,7 @@ async fn run_proxy(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let (handle, inbox) = executor_queue(Wake::Channel);
     machine.serves(handle.clone());
     let (out, control_inbox) = control_queue();
-    let host = SimHost {
-        files: None,
-        load: Duration::ZERO,
-        heap: machine.heap.clone(),
-    };
+    let host = SimHost::new(machine);
     let mut executor = executor(config, out, clock, host)?;
     executor.become_proxy(true, plan.reads_at_replicas().then(String::new));
     let seeds = (1..=plan.nodes()).map(|n| (format!("10.0.0.{n}"), PORT));
@@ -478,8 +514,9 @@ pub(super) async fn run<W: Future<Output = ()>>(
     let host = SimHost {
         files: keeps_files.then(|| files.clone()),
         load,
-        heap: machine.heap.clone(),
+        ..SimHost::new(machine)
     };
+    let waking = forward_wakes(host.tier_wake.clone(), handle.clone());
     let mut executor = executor(config.clone(), out, clock, host)?;
     executor.core.finalized = Finalized::new(keeps_files);
     if keeps_files {
@@ -521,6 +558,7 @@ pub(super) async fn run<W: Future<Output = ()>>(
         },
         served = serving.as_mut() => served,
         () = watching => Err(io::Error::other("the executor has ended")),
+        never = waking => match never {},
         () = files.broken() => Err(io::Error::other("the append-only file cannot be written")),
     }
 }

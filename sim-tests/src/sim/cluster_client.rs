@@ -244,6 +244,7 @@ pub fn meaning(reply: &Reply) -> Meaning {
         ("MOVED", Some(to)) => Meaning::Moved(to),
         ("ASK", Some(to)) => Meaning::Ask(to),
         ("UNCERTAIN", _) => Meaning::Open,
+        ("IOERR", _) if error.starts_with(holdfast_engine::tier::UNREADABLE) => Meaning::NotNow,
         // Strikes can break several links in a row. The `forwarding` subject accepts no errors.
         ("ERR", _) if error.contains("The primary failed repeatedly") => Meaning::NotNow,
         (

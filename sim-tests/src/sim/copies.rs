@@ -48,6 +48,9 @@ pub async fn check(
                 .tell(layout.addr(*machine), &["DEBUG", "DIGEST"])
                 .await
             {
+                Some(error) if error.starts_with('-') => {
+                    digests.insert(format!("n{machine} {error}"))
+                }
                 Some(digest) => digests.insert(digest),
                 None => digests.insert(format!("n{machine} does not answer")),
             };
@@ -79,7 +82,9 @@ async fn beside_digests(world: &World, machines: &[usize]) -> Option<String> {
     }
     let mut first: Option<(usize, BTreeMap<String, Option<Held>>)> = None;
     for machine in machines {
-        let all = world.machine(*machine).look(all_held).await?;
+        let Some(all) = world.machine(*machine).look(all_held).await? else {
+            return Some(format!("n{machine} cannot read a cold value"));
+        };
         let Some((other, known)) = &first else {
             first = Some((*machine, all));
             continue;
@@ -97,14 +102,21 @@ async fn beside_digests(world: &World, machines: &[usize]) -> Option<String> {
     None
 }
 
-/// Returns all of a node's data: keys with their values, and the texts of definitions.
-fn all_held(executor: &mut Executor) -> BTreeMap<String, Option<Held>> {
-    let engine = &executor.core.engine;
+/// Returns all of a node's data: keys with their values, and the texts of definitions. Returns
+/// `None` if a read fails.
+fn all_held(executor: &mut Executor) -> Option<BTreeMap<String, Option<Held>>> {
+    let engine = &mut executor.core.engine;
+    let keys =
+        Vec::from_iter((0..16384).flat_map(|slot| engine.all_slot_keys(0, slot, usize::MAX)));
+    for key in &keys {
+        engine.load_cold(0, key).ok()?;
+    }
     let definitions = engine.catalog.iter();
     let definitions = definitions.map(|(_, text)| (text.escape_ascii().to_string(), None));
-    let keys = (0..16384).flat_map(|slot| engine.all_slot_keys(0, slot, usize::MAX));
-    let values = keys.map(|key| (key.escape_ascii().to_string(), Some(held(engine, 0, &key))));
-    definitions.chain(values).collect()
+    let values = keys
+        .iter()
+        .map(|key| (key.escape_ascii().to_string(), Some(held(engine, 0, key))));
+    Some(definitions.chain(values).collect())
 }
 
 /// Returns whether the digests differ only because the shard has split into two primaries, each

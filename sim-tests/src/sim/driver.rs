@@ -108,6 +108,12 @@ pub async fn run(
             .next_deadline_ms()
             .min(lag.deadline_ms())
             .saturating_sub(clock.now().mono_ms());
+        let mut wait = Duration::from_millis(wait);
+        if let Some(due_us) = executor.next_entry_us() {
+            wait = wait.min(Duration::from_micros(
+                due_us.saturating_sub(clock.now().mono_us),
+            ));
+        }
         let takes_input = executor.takes_input();
         let mut event = None;
         let mut message = None;
@@ -118,7 +124,7 @@ pub async fn run(
                 message = m;
             }
             e = rx.recv(), if takes_input => event = e,
-            () = tokio::time::sleep(Duration::from_millis(wait)) => {}
+            () = tokio::time::sleep(wait) => {}
         }
         heap.sample(&executor);
         executor.begin_turn(clock.now());

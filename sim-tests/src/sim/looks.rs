@@ -3,10 +3,11 @@
 
 use super::cluster_client::key;
 use super::node_subject::OBJECTS;
+use super::tiering::peek;
 use super::world::Machine;
 use crate::check::lost::Takeover;
 use crate::record::Recorder;
-use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
+use holdfast_engine::{Call, Effects, Engine, Mode, Rng, ValueRef};
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_ids::ShardRole;
@@ -130,7 +131,7 @@ impl Looks {
         if took_over {
             self.note_takeover(machine.index, epoch, &known.lists);
         } else if has_started && epoch.is_some() {
-            let lists = lists(executor);
+            let lists = lists(machine, executor);
             match self.begins_again(machine.index, epoch) {
                 true => self.note_takeover(machine.index, epoch, &lists),
                 false => self.note_return(machine.index, &lists),
@@ -139,7 +140,7 @@ impl Looks {
         Known {
             role: Some(role),
             lists: match is_replica {
-                true => lists(executor),
+                true => lists(machine, executor),
                 false => Vec::new(),
             },
             refused,
@@ -227,7 +228,7 @@ fn served_under(machine: &Machine) -> Option<u64> {
 }
 
 /// Returns the concatenated `LRANGE` replies for all objects. The lists of other shards are empty.
-fn lists(executor: &mut Executor) -> Vec<u8> {
+fn lists(machine: &Machine, executor: &mut Executor) -> Vec<u8> {
     let mut out = Vec::new();
     let Some(command) = Engine::command(b"lrange") else {
         return out;
@@ -237,6 +238,15 @@ fn lists(executor: &mut Executor) -> Vec<u8> {
     let now_ms = executor.core.now.unix_ms();
     for object in 0..OBJECTS {
         let key = key(object, 0);
+        // The command would bring a cold list back into memory.
+        let engine = &executor.core.engine;
+        if let Some(it) = engine.cold_key(0, key.as_bytes())
+            && let Some(value) = peek(&machine.disk, engine, &it.key, &it.cold)
+            && let ValueRef::List(list) = value.as_ref()
+        {
+            holdfast_resp::write::command(&mut out, &Vec::from_iter(list.to_vecs()));
+            continue;
+        }
         let argv: [&[u8]; 4] = [b"LRANGE", key.as_bytes(), b"0", b"-1"];
         let mut call = Call {
             argv: &argv,

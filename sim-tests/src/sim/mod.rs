@@ -36,6 +36,7 @@ mod shapes;
 mod stalls;
 pub mod steps;
 mod strikes;
+mod tiering;
 mod unchecked;
 mod upgrades;
 mod users;

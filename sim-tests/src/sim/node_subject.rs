@@ -5,6 +5,7 @@ use super::afterwards;
 use super::boot;
 use super::cluster_client::Clients;
 use super::search::{Access, Search};
+use super::tiering::Tiers;
 use super::watch::Watch;
 use super::workload;
 use super::world::World;
@@ -57,12 +58,14 @@ pub async fn run(plan: Plan, record: Recorder) {
         let (world, watch, root) = shared.clone();
         async move {
             world.outlast_first_starts().await;
+            let tiers = Tiers::start(&world);
             admin::start(&world, &root);
             let scenario = play(world.clone(), root.clone());
             match world.plan.reads_log() {
                 true => readers::during(scenario, world.clone(), watch, root.clone()).await,
                 false => scenario.await,
             }
+            tiers.finish().await;
             admin::disrupt(&world, &root).await;
         }
     })

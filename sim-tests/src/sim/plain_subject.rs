@@ -16,6 +16,7 @@ use super::moves;
 use super::node_subject::{OBJECTS, apart};
 use super::operator;
 use super::resp::{NoReply, argv, text};
+use super::tiering::Tiers;
 use super::workload::FINISHER;
 use super::world::World;
 use crate::check::lost::{self, Promise, Write};
@@ -120,6 +121,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
         return;
     };
     world.begin();
+    let tiers = Tiers::start(&world);
     admin::start(&world, &root);
     let movable = moves::movable(&world.plan);
     let Plan {
@@ -203,7 +205,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
     for wrong in broken {
         world.record.problem(world.now_us(), wrong);
     }
-
+    tiers.finish().await;
     admin::disrupt(&world, &root).await;
 }
 

@@ -60,6 +60,8 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
     let kind = if is_tail { Target::Segment } else { rot.target };
     let mut files = disk.files();
     files.retain(|(path, len)| *len > 0 && target_of(path) == kind);
+    // These may hold the only copy of a value, so `tiering/rot.rs` damages them later.
+    files.retain(|(path, _)| path.extension().is_none_or(|it| it != "segment"));
     if files.is_empty() {
         return None;
     }

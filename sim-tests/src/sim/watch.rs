@@ -2,6 +2,8 @@
 
 use super::divergence::false_alarm;
 use super::readers::digests::{Digest, Digests};
+use super::tiering::peek;
+use super::world::Machine;
 use crate::check::invariants::{Invariants, Judgement, Sighting};
 use crate::history::Fnv;
 use crate::plan::Plan;
@@ -60,16 +62,16 @@ impl Watch {
     }
 
     /// Samples one node for as long as its executor runs.
-    pub async fn over(self, machine: usize, executor: ExecutorHandle) {
+    pub async fn over(self, machine: Machine, executor: ExecutorHandle) {
         let mut known = Known::default();
         for n in 0u64.. {
-            let watch = self.clone();
+            let (watch, machine) = (self.clone(), machine.clone());
             if n % DIGEST_EVERY == 0 {
                 known.digested = None;
             }
             // Check inside the executor, so that samples are checked in the order in which they
             // were taken.
-            let look = move |executor: &mut Executor| watch.look(machine, executor, known);
+            let look = move |executor: &mut Executor| watch.look(&machine, executor, known);
             let Ok((seen, again)) = executor.visit(look).await else {
                 return;
             };
@@ -91,14 +93,15 @@ impl Watch {
     }
 
     /// Digests the keys and slots of an executor that reflects exactly the entries up to `index`, and
-    /// keeps the result for the readers of the log.
-    fn digest(&self, executor: &mut Executor, index: u64) -> Option<u64> {
+    /// keeps the result for the readers of the log. Returns `None` while a cold value is damaged.
+    fn digest(&self, on: &Machine, executor: &mut Executor, index: u64) -> Option<u64> {
         let slots = executor.quorum()?.replica().slots();
         let (shard, owned) = (slots.shard(), slots.owned().clone());
         let mut all = Fnv::new();
         all.update(&slots.encode());
         let engine = &executor.core.engine;
-        let keys = Digest::of(engine, engine.config().cluster.then_some(&owned));
+        let owned = engine.config().cluster.then_some(&owned);
+        let keys = Digest::reading(engine, owned, |key, cold| peek(&on.disk, engine, key, cold))?;
         all.update(&keys.stored.to_le_bytes());
         if let Some(digests) = &self.digests {
             let mut digests = digests.lock().unwrap_or_else(|e| e.into_inner());
@@ -108,8 +111,8 @@ impl Watch {
     }
 
     /// Takes and checks one sample. Returns the updated state and whether to sample again soon.
-    fn look(&self, machine: usize, executor: &mut Executor, known: Known) -> (Known, bool) {
-        let Some((mut sighting, is_exact)) = sighting(machine, executor) else {
+    fn look(&self, on: &Machine, executor: &mut Executor, known: Known) -> (Known, bool) {
+        let Some((mut sighting, is_exact)) = sighting(on.index, executor) else {
             return (Known::default(), false);
         };
         if let Some((_, slots)) = sighting
@@ -120,7 +123,7 @@ impl Watch {
             slots.fill(0);
         }
         if is_exact && known.wants_digest(sighting.index) {
-            sighting.digest = self.digest(executor, sighting.index);
+            sighting.digest = self.digest(on, executor, sighting.index);
         }
         let known = Known {
             index: Some(sighting.index),
@@ -128,7 +131,7 @@ impl Watch {
         };
         let mut inner = self.inner.lock().unwrap_or_else(|e| e.into_inner());
         let Judgement { broken, look_again } = inner.0.saw(sighting);
-        for what in broken.into_iter().chain(false_alarm(machine, executor)) {
+        for what in broken.into_iter().chain(false_alarm(on.index, executor)) {
             // A violation recurs in many samples, so report each kind only once.
             let kind: String = what.chars().filter(|c| !c.is_ascii_digit()).collect();
             if inner.1.insert(kind) {

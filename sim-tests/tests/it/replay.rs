@@ -35,8 +35,9 @@ fn history(seed: u64, subject: &str) -> String {
 
 /// Runs a seed in two concurrent processes, asserts that the histories are identical, and returns
 /// the history.
-fn replayed(seed: u64, subject: &'static str) -> String {
-    let other = thread::spawn(move || history(seed, subject));
+fn replayed(seed: u64, subject: &str) -> String {
+    let copy = subject.to_owned();
+    let other = thread::spawn(move || history(seed, &copy));
     let (a, b) = (history(seed, subject), other.join().expect("a history"));
     let differs = a.lines().zip(b.lines()).find(|(a, b)| a != b);
     assert!(a == b, "{subject} seed {seed}: {differs:?}");
@@ -71,7 +72,10 @@ fn memory_limits_logins_and_upgrades_take_effect_and_replay() {
                 && plan.logins == Some(logins)
                 && plan.faults.len() < 10
         };
-        let history = replayed((1..).find(has_all).expect("a seed"), name);
+        let history = replayed(
+            (1..).find(has_all).expect("a seed"),
+            &format!("{name} --tiering off"),
+        );
         let summary = history.lines().last().expect("a summary");
         for counter in
             "evictions oom_refusals logins auth_refusals rollbacks finalizations".split(' ')
@@ -82,6 +86,24 @@ fn memory_limits_logins_and_upgrades_take_effect_and_replay() {
             );
         }
     }
+}
+
+#[test]
+fn tiering_takes_effect_and_replays() {
+    let is_suitable = |seed: &u64| {
+        let plan = Plan::of(*seed, Subject::Server);
+        plan.tiering.is_some_and(|it| it.has_rot) && plan.faults.len() < 10 && plan.unchecked == 0
+    };
+    let history = replayed((1..).find(is_suitable).expect("a seed"), "server");
+    let summary = history.lines().last().expect("a summary");
+    for counter in [
+        " spilled_values=",
+        " async_reads=",
+        " segments_in_key_files=",
+    ] {
+        assert!(summary.contains(counter), "no{counter} in {summary}");
+    }
+    assert!(history.contains(" rots at "));
 }
 
 #[test]

@@ -2,7 +2,9 @@
 //! and those of disjoint sets of keys combine with XOR.
 
 use crate::history::Fnv;
-use holdfast_engine::{Engine, key_slot};
+use holdfast_engine::digest::ValueDigest;
+use holdfast_engine::tier::{ColdRef, Stored};
+use holdfast_engine::{Engine, Value, key_slot};
 use holdfast_ids::{ShardId, SlotSet};
 use std::collections::BTreeMap;
 
@@ -20,21 +22,39 @@ pub struct Digest {
 impl Digest {
     /// `owned` is `None` if all keys are owned.
     pub fn of(engine: &Engine, owned: Option<&SlotSet>) -> Digest {
-        let mut total = Digest::default();
+        Digest::reading(engine, owned, |_, _| None).expect("no cold values")
+    }
+
+    /// Like [`Digest::of`], with `read` for the cold values. Returns `None` if that does.
+    pub fn reading(
+        engine: &Engine,
+        owned: Option<&SlotSet>,
+        read: impl Fn(&[u8], &ColdRef) -> Option<Value>,
+    ) -> Option<Digest> {
+        let (mut total, mut is_complete) = (Digest::default(), true);
         each_key(engine, |db, key| {
-            let expiry = engine.stored(db, key).and_then(|(_, expiry)| expiry);
+            let (stored, expiry) = engine.stored(db, key).expect("a stored key");
+            let mut digest = ValueDigest::new();
+            match &stored {
+                Stored::Resident(value) => value.digest(&mut digest),
+                Stored::Cold(cold) => match read(key, cold) {
+                    Some(value) => value.as_ref().digest(&mut digest),
+                    None => is_complete = false,
+                },
+            }
             let mut hash = Fnv::new();
             hash.update(&db.to_le_bytes());
             hash.update(key);
             hash.update(&expiry.unwrap_or(0).to_le_bytes());
-            hash.update(&engine.digest_value(db, key));
+            hash.update(&stored.ty().number().to_le_bytes());
+            hash.update(&digest.0);
             let hash = hash.finish();
             total.stored ^= hash;
             if owned.is_none_or(|slots| slots.contains(key_slot(key))) {
                 total.owned ^= hash;
             }
         });
-        total
+        is_complete.then_some(total)
     }
 }
 

@@ -13,6 +13,7 @@ fn quiet_plan(subject: Subject, is_suitable: impl Fn(&Plan) -> bool) -> Plan {
         unchecked: 0,
         moves_by_hand: false,
         eviction: None,
+        tiering: None,
         ..plan.expect("a plan")
     }
 }
