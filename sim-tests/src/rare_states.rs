@@ -23,6 +23,8 @@ const STATES: &[(&str, &str)] = &[
     ("quarantines", "Their keys are quarantined"),
     ("snapshot_waits", "a snapshot waits for its turn"),
     ("resyncs", "Replacing this node's data"),
+    ("flattened_key_files", "Flattening a key file"),
+    ("cold_migrations", "Migrating cold values"),
     ("failed_removals", "failed to remove an unused segment"),
 ];
 

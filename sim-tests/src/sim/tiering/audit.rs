@@ -9,8 +9,7 @@ use holdfast_store::attachment_of;
 use madsim::time::sleep;
 use std::time::Duration;
 
-/// An abandoned download holds its segments until it times out.
-const LIMIT_US: u64 = 90_000_000;
+const LIMIT_US: u64 = 30_000_000;
 const POLL: Duration = Duration::from_millis(200);
 
 /// Waits until each running data node has passed the audit.
@@ -18,8 +17,8 @@ pub async fn until_clean(world: &World) -> Result<(), String> {
     let deadline = world.now_us() + LIMIT_US;
     for machine in world.plan.data_machines().filter(|it| world.is_up(*it)) {
         let on = world.machine(machine);
-        let disk = on.disk.clone();
-        let look = move |executor: &mut Executor| audit(executor, &disk);
+        let (disk, has_readers) = (on.disk.clone(), world.plan.reads_log());
+        let look = move |executor: &mut Executor| audit(executor, &disk, has_readers);
         while let Some(Err(what)) = on.look(look.clone()).await {
             if world.now_us() > deadline {
                 return Err(format!("n{machine}: {what}"));
@@ -30,20 +29,21 @@ pub async fn until_clean(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-fn audit(executor: &Executor, disk: &SimDisk) -> Result<(), String> {
+fn audit(executor: &Executor, disk: &SimDisk, has_readers: bool) -> Result<(), String> {
     let Some(dir) = directory(executor) else {
         return Ok(());
     };
     let engine = &executor.core.engine;
     engine.audit_tier()?;
     engine.try_digest().map_err(|it| it.to_string())?;
-    if executor.tier_stats().damaged_values > 0 || !dir.damaged().is_empty() {
+    let files = || engine.segments().filter_map(|it| attachment_of(&it.handle));
+    if executor.tier_stats().damaged_values > 0 || files().any(|it| it.is_damaged()) {
         return Err("a damaged segment is still in use".into());
     }
-    let files = engine.segments().filter_map(|it| attachment_of(&it.handle));
-    let needed: u64 = files.map(|it| it.meta().len).sum();
+    let needed: u64 = files().map(|it| it.meta().len).sum();
     let held = dir.disk_bytes() - dir.snapshot_only_bytes();
-    if held != needed {
+    // A download that a reader of the log has abandoned holds its segments for minutes.
+    if held < needed || (held > needed && !has_readers) {
         return Err(format!(
             "it holds {held} bytes of segments, but its keys use {needed}"
         ));
