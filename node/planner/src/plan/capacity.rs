@@ -136,7 +136,10 @@ fn disk_capacity(usage: &Usage) -> u64 {
     let space = usage.disk_available_bytes + usage.segment_bytes;
     match usage.disk_bytes {
         0 => 0,
-        _ => (space / 100 * LIVE_PERCENT_MAX).max(reported).max(1),
+        _ => (space / 100 * LIVE_PERCENT_MAX)
+            .max(reported)
+            .max(usage.cold_bytes)
+            .max(1),
     }
 }
 
