@@ -263,7 +263,7 @@ impl RdbWriter {
     }
 
     /// Returns whether the file is incomplete for lack of memory.
-    pub(crate) fn has_overflowed(&self) -> bool {
+    pub fn has_overflowed(&self) -> bool {
         self.out.is_cut || self.aside.is_cut
     }
 
