@@ -50,6 +50,12 @@ pub enum Fault {
          inspect it and see the recovery options"
     )]
     Effects { index: u64, error: String },
+    /// The entry is valid, so it must not be skipped.
+    #[error(
+        "log entry {index} needs a cold value: {error}. Check the disk and restart this node, or \
+         replace it"
+    )]
+    Unreadable { index: u64, error: String },
 }
 
 /// Applies one committed entry.
@@ -66,9 +72,12 @@ pub fn apply(
     now_ms: u64,
     state: &mut ApplyState,
 ) -> Result<Effect, Fault> {
-    let refused = |error: ApplyError| Fault::Effects {
-        index: entry.index,
-        error: error.to_string(),
+    let refused = |cause: ApplyError| {
+        let (index, error) = (entry.index, cause.to_string());
+        match cause {
+            ApplyError::Unreadable(_) => Fault::Unreadable { index, error },
+            _ => Fault::Effects { index, error },
+        }
     };
     state.may_lose_keys = true;
     Ok(match replica.on_committed(entry)? {

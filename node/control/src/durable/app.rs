@@ -291,7 +291,10 @@ impl Shard {
             if self.group.get().is_some_and(Group::is_stopping) {
                 return Err(io::Error::other("the log has stopped"));
             }
-            tokio::time::sleep(SETTLE_POLL).await;
+            match done.ready {
+                Some(ready) => _ = tokio::time::timeout(SETTLE_POLL, ready).await,
+                None => tokio::time::sleep(SETTLE_POLL).await,
+            }
         }
         let mut rest = done.rest;
         if done.has_diverged {

@@ -176,6 +176,8 @@ pub(crate) struct Tier {
     failure: Option<ReadFailure>,
     /// See [`Engine::damage_epoch`].
     pub damage_epoch: u64,
+    /// See [`Engine::take_replay_reads`].
+    replay_reads: u64,
     /// The last key that [`Engine::require_briefly`] has read.
     borrowed: Option<(u16, Box<[u8]>)>,
 }

@@ -253,10 +253,12 @@ fn apply_portion(
             let (leader, term) = (None, entry.term);
             take_leadership(ex, Leadership::Follower { leader, term });
         }
-        if ex.apply_slices.awaits_decoding(&mut ex.core, entry)
-            || ex.apply_slices.prefetch.must_wait(&mut ex.core, &entries)
-        {
+        if ex.apply_slices.awaits_decoding(&mut ex.core, entry) {
             batch.must_wait = true;
+            break;
+        }
+        if ex.apply_slices.prefetch.must_wait(&mut ex.core, &entries) {
+            (batch.must_wait, batch.ready) = (true, Some(ex.apply_slices.prefetch.subscribe()));
             break;
         }
         let waits = !ex.blocked.is_empty();
@@ -294,7 +296,7 @@ fn apply_portion(
                 break;
             }
             // The repair has failed. The reload applies this entry again.
-            Err(Fault::Effects { .. }) if ex.repair.is_some() => {}
+            Err(Fault::Effects { .. } | Fault::Unreadable { .. }) if ex.repair.is_some() => {}
             Err(fault) => {
                 // The entry counts as applied, but may be only partly in memory. The process is
                 // about to exit, and until then no snapshot may claim to include the entry.

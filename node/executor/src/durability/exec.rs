@@ -6,6 +6,7 @@ use holdfast_raft_log::Committed;
 use holdfast_shard::apply::{AppliedRecord, Fault};
 use holdfast_shard::replica::Replica;
 use std::collections::VecDeque;
+use tokio::sync::oneshot;
 
 /// The result of applying a batch of committed entries.
 #[derive(Debug, Default)]
@@ -20,6 +21,8 @@ pub struct AppliedBatch {
     pub is_disk_behind: bool,
     /// Whether the first entry of `rest` waits for another thread, or for the disk.
     pub must_wait: bool,
+    /// May close when that wait is over.
+    pub ready: Option<oneshot::Receiver<()>>,
     /// Set if the log contradicts this node's data, in which case the node must stop.
     pub fault: Option<Fault>,
 }

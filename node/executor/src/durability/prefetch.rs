@@ -1,9 +1,11 @@
 //! Reads the cold values that committed entries need, and holds entries back while memory is full.
 
 use crate::core::Core;
+use holdfast_engine::repair::is_lost;
 use holdfast_engine::tier::{ColdKey, Pin, ReadError};
 use holdfast_raft_log::Committed;
 use std::collections::VecDeque;
+use tokio::sync::oneshot;
 
 /// No further entry is prefetched once the earlier ones need this much.
 const AHEAD_BYTES_MAX: u64 = 4 << 20;
@@ -23,6 +25,7 @@ struct Needs {
 pub(crate) struct Prefetch {
     entries: VecDeque<Needs>,
     bytes: u64,
+    waiter: Option<oneshot::Sender<()>>,
 }
 
 /// Returns whether entries must wait until values have spilled.
@@ -66,6 +69,26 @@ impl Prefetch {
         false
     }
 
+    /// Returns a channel that closes when the waiting entry can be applied. A failed read leaves it
+    /// open, so that retries are paced.
+    pub fn subscribe(&mut self) -> oneshot::Receiver<()> {
+        let (waiter, ready) = oneshot::channel();
+        self.waiter = Some(waiter);
+        ready
+    }
+
+    /// Called in each turn, after values have been fetched and spilled.
+    pub fn wake_if_ready(&mut self, core: &Core) {
+        self.waiter.take_if(|_| match self.entries.front_mut() {
+            Some(Needs { keys, .. }) => {
+                let has_arrived = |it: &mut ColdKey| core.engine.cold_key(it.db, &it.key).is_none();
+                while keys.pop_if(has_arrived).is_some() {}
+                keys.is_empty()
+            }
+            None => !lacks_memory(core),
+        });
+    }
+
     fn look_ahead(&mut self, core: &mut Core, entries: &VecDeque<Committed>) {
         let journal = core.shard.journal.quorum();
         let (Some(journal), Some(store)) = (journal, core.tier.store_mut()) else {
@@ -79,6 +102,7 @@ impl Prefetch {
             let (pin, mut keys) = (Pin::default(), Vec::new());
             let bytes =
                 (core.engine).cold_needs_of_effects(&effects, &mut 0, Some(&pin), &mut keys);
+            keys.retain(|it| !is_lost(&it.cold));
             for key in &keys {
                 store.fetch(key.clone());
             }

@@ -106,7 +106,7 @@ impl Repair {
     pub fn on_applied(&mut self, result: &Result<Effect, Fault>, stale: Option<StaleKeys>) {
         self.stale = stale.unwrap_or_default();
         match result {
-            Err(Fault::Effects { index, error }) => {
+            Err(Fault::Effects { index, error } | Fault::Unreadable { index, error }) => {
                 self.fail(format!("log entry {index}: {error}"))
             }
             Err(Fault::Broken(broken)) => self.fail(broken.to_string()),

@@ -20,6 +20,8 @@ const IDLE_WINDOW: Duration = Duration::from_secs(1);
 const IDLE_WORK_MAX: Duration = Duration::from_millis(10);
 /// The delay after a slot migration, because resharding consists of several in a row.
 const MIGRATION_GAP: Duration = Duration::from_secs(5);
+/// The assumed time per cold value in a replay, whose reads overlap.
+const READ_NS: u64 = 20_000;
 
 /// Estimates the time to load or write a snapshot.
 pub(crate) fn load_time(keys: usize, memory_bytes: u64) -> Duration {
@@ -56,6 +58,11 @@ impl ReplayCost {
     /// Adds the time that applying some entries took.
     pub fn add_replay(&mut self, took_ns: u64) {
         self.total += Duration::from_nanos(took_ns);
+    }
+
+    /// Adds the time that a replay would wait for `count` cold values.
+    pub fn add_reads(&mut self, count: u64) {
+        self.add_replay(count * READ_NS);
     }
 
     /// Accounts for a primary's own writes. `total_ns` is the execution time of all write commands

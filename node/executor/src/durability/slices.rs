@@ -22,7 +22,7 @@ pub(crate) struct Slices {
     is_behind: bool,
     /// The imported keys of the next entry.
     decoding: Option<Decoding>,
-    pub(super) prefetch: Prefetch,
+    pub prefetch: Prefetch,
 }
 
 impl Slices {

@@ -232,6 +232,7 @@ impl Executor {
         search::derive(self, is_cron_due);
         if self.is_tiering() {
             tiering::spill(self);
+            self.apply_slices.prefetch.wake_if_ready(&self.core);
         }
         // The commands that were woken above go before new input, which could fill a backlog again.
         self.retry_woken();
@@ -387,6 +388,9 @@ impl Executor {
             self.blocked.wake_displaced(&mut self.core);
             self.core.shard.journal.tick();
             durability::track_uncommitted(&mut self.core, &self.scripts);
+            self.snapshot
+                .cost
+                .add_reads(self.core.engine.take_replay_reads());
             self.snapshot.request_if_replay_is_slow(&self.core);
             self.snapshot.damage.tick(&self.core);
             // Report again whether there are `READONLY` clients, because the journal may have been

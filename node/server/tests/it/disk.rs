@@ -7,6 +7,7 @@ use crate::harness::client::words;
 use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::router::Outcome;
 use crate::harness::{Cluster, Load};
+use crate::tiering_durable::bulky;
 use crate::tools;
 
 /// A small tmpfs, unmounted on drop.
@@ -144,5 +145,42 @@ fn every_node_of_a_durable_server_names_full_disks_as_the_cause() {
     std::fs::remove_file(&ballast).expect("removed");
     for node in nodes {
         cluster.wait_answers(node);
+    }
+}
+
+#[test]
+fn a_disk_full_of_cold_values_serves_reads_and_recovers_after_deletions() {
+    if tools::require("mount").is_none() {
+        return;
+    }
+    let disk = match SmallDisk::mount(64) {
+        Ok(disk) => disk,
+        Err(why) => return tools::skipped("a disk full of cold values", &why),
+    };
+    let mut cluster = Cluster::in_dir(&disk.path);
+    let node = cluster.add_node(&[
+        "durability quorum",
+        "raft-segment-bytes 1mb",
+        "ext-storage-enabled yes",
+        "maxmemory 12mb",
+        "raft-log-max-bytes 4mb",
+    ]);
+    cluster.start(node);
+    cluster.add_slots(node, 0, 16383);
+    cluster.wait_healthy();
+    let mut client = cluster.client(node);
+    cluster.wait("tiering", |_| {
+        client.info("all", "ext_storage_state").as_deref() == Some("on")
+    });
+    let set = |n: u64| format!("SET {n} {}", bulky(n));
+    let count = (0..2000).find(|n| !client.run(&set(*n)).is_ok());
+    let count = count.expect("a refusal");
+    assert!(count > 192, "only {count} values fit");
+    for n in 0..count {
+        assert!(client.ask(&format!("GET {n}")) == bulky(n), "value {n}");
+        assert_eq!(client.ask(&format!("DEL {n}")), "1");
+    }
+    for n in 0..192 {
+        cluster.wait("room", |_| client.run(&set(n)).is_ok());
     }
 }

@@ -189,3 +189,45 @@ fn a_key_without_a_good_copy_fails_until_it_is_overwritten_or_deleted() {
     wait_figure(&mut cluster, primary, "ext_storage_damaged_values", 0);
     cluster.wait_same_data(&[primary, replica]);
 }
+
+/// Returns 64 KiB that do not compress.
+pub fn bulky(seed: u64) -> String {
+    let word = |at: u64| {
+        format!(
+            "{:016x}",
+            ((seed << 12) + at).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        )
+    };
+    (0..4096).map(word).collect()
+}
+
+#[test]
+fn a_replica_spills_while_it_applies_and_replays_more_than_its_memory() {
+    const COUNT: u64 = 512;
+    let mut cluster = Cluster::new()
+        .common("ext-storage-enabled yes")
+        .common("maxmemory 16mb")
+        .common("raft-log-max-replay 0");
+    let [first, second, _] = cluster.add_durable_server();
+    let primary = cluster.primary();
+    let replica = if primary == first { second } else { first };
+    let mut client = cluster.client(primary);
+    cluster.wait("tiering", |_| {
+        client.info("all", "ext_storage_state").as_deref() == Some("on")
+    });
+    for n in 0..COUNT {
+        client.ok(&format!("SET {n} {}", bulky(n)));
+    }
+    for n in (0..COUNT).step_by(16) {
+        client.run(&format!("APPEND {n} !"));
+    }
+    let has_spilled = |it: &Cluster| figure(it, replica, "ext_storage_cold_keys") >= COUNT / 2;
+    cluster.wait("spilling", |it| has_spilled(it));
+    cluster.kill(primary);
+    cluster.kill(replica);
+    cluster.start(replica);
+    for n in (0..COUNT).step_by(16) {
+        wait_value(&mut cluster, replica, &n.to_string(), &(bulky(n) + "!"));
+    }
+    cluster.wait("spilling", |it| has_spilled(it));
+}

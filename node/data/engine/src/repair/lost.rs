@@ -73,8 +73,8 @@ fn overwrites(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
     }
 }
 
-/// Returns a command's keys with their databases, and whether it may write each.
-fn keys_of<'a>(spec: &CommandSpec, argv: &[&'a [u8]], db: u16) -> Vec<(u16, &'a [u8], bool)> {
+/// Returns a command's keys with their databases, and how it accesses each.
+fn keys_of<'a>(spec: &CommandSpec, argv: &[&'a [u8]], db: u16) -> Vec<(u16, &'a [u8], Key)> {
     let (mut target, mut keys) = (db, Vec::new());
     if let Some(find) = spec.databases {
         find(argv, &mut |_, it| target = u16::try_from(it).unwrap_or(db));
@@ -86,11 +86,11 @@ fn keys_of<'a>(spec: &CommandSpec, argv: &[&'a [u8]], db: u16) -> Vec<(u16, &'a 
         };
         // `COPY` overwrites a key of the target database, and `MOVE` changes one in both.
         if flags.has(Key::RO) {
-            return keys.push((db, key, false));
+            return keys.push((db, key, flags));
         }
-        keys.push((target, key, true));
+        keys.push((target, key, flags));
         if target != db && !flags.has(Key::OW) {
-            keys.push((db, key, true));
+            keys.push((db, key, flags));
         }
     });
     keys
@@ -103,6 +103,17 @@ impl Engine {
         self.tier.damage_epoch
     }
 
+    /// Returns the lost keys on whose value, expiry or existence a command depends.
+    #[cold]
+    pub(crate) fn lost_needs(&self, spec: &CommandSpec, argv: &[&[u8]], db: u16) -> Vec<ColdKey> {
+        if !spec.arity_ok(argv.len()) || overwrites(spec, argv) {
+            return Vec::new();
+        }
+        let keys = keys_of(spec, argv, db).into_iter();
+        let cold = keys.filter_map(|(db, key, _)| self.cold_key(db, key));
+        cold.filter(|it| is_lost(&it.cold)).collect()
+    }
+
     /// Fails if a command depends on a lost key in any way.
     #[cold]
     pub(crate) fn refuse_lost(
@@ -110,14 +121,8 @@ impl Engine {
         spec: &CommandSpec,
         call: &Call<'_>,
     ) -> Result<(), CmdError> {
-        if !overwrites(spec, call.argv) {
-            for (db, key, _) in keys_of(spec, call.argv, call.db) {
-                if self.cold_key(db, key).is_some_and(|it| is_lost(&it.cold)) {
-                    return self.require(db, key);
-                }
-            }
-        }
-        Ok(())
+        let lost = self.lost_needs(spec, call.argv, call.db);
+        lost.iter().try_for_each(|it| self.require(it.db, &it.key))
     }
 
     /// Handles an effect that has failed with `error`, if the cause is an unreadable value.
@@ -134,7 +139,9 @@ impl Engine {
                 break;
             };
             // This node may have the only copy, so a slow disk must not lose it.
-            if let ReadError::Damaged(_) = failure.error {
+            if let ReadError::Damaged(_) = failure.error
+                && !self.remove_destination(&failure.key, argv, state.db)
+            {
                 state.fx.logged_result = None;
                 return self.lose_written_keys(argv, state.db).ok_or(error);
             }
@@ -146,15 +153,35 @@ impl Engine {
         Err(error)
     }
 
+    /// Removes `damaged` if the effect only puts another value in its place, as `RENAME` does. Even
+    /// a conditional one can then be applied, because it is logged only if it has succeeded.
+    fn remove_destination(&mut self, damaged: &ColdKey, argv: &[&[u8]], db: u16) -> bool {
+        let spec = Engine::command(argv[0]).map(|it| &it.resolve(argv).spec);
+        let Some(spec) = spec.filter(|it| it.flags.has(Flags::FOLLOWS_LINKS)) else {
+            return false;
+        };
+        let mut uses = keys_of(spec, argv, db);
+        uses.retain(|it| it.0 == damaged.db && *it.1 == *damaged.key);
+        match uses[..] {
+            [(db, key, flags)] if flags.has(Key::OW) => {
+                self.remove(db, place(self.hasher, self.config.cluster, None, key), key);
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Returns `None` if the effect may write keys that it does not name.
     fn lose_written_keys(&mut self, argv: &[&[u8]], db: u16) -> Option<()> {
         let spec = &Engine::command(argv.first()?)?.resolve(argv).spec;
         let keys = keys_of(spec, argv, db);
-        let mut values = keys.iter().filter_map(|it| self.resident(it.0, it.1));
+        // The links of a value that is overwritten are not followed.
+        let used = keys.iter().filter(|it| !it.2.has(Key::OW));
+        let mut values = used.filter_map(|it| self.resident(it.0, it.1));
         if values.any(|it| matches!(it.0, ValueRef::Boxed(value) if value.links_keys())) {
             return None;
         }
-        for (db, key, _) in keys.into_iter().filter(|it| it.2) {
+        for (db, key, _) in keys.into_iter().filter(|it| !it.2.has(Key::RO)) {
             self.tier.damage_epoch += 1;
             let cold = ColdRef {
                 segment: lost_segment(),

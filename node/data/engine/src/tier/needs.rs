@@ -62,6 +62,9 @@ impl Engine {
         out: &mut Vec<ColdKey>,
     ) -> u64 {
         let start = out.len();
+        if self.has_lost() {
+            out.extend(self.lost_needs(spec, argv, db));
+        }
         if self.has_cold() && reads_values(spec, argv) {
             each_key(spec, argv, |key| {
                 if let Some(entry) = self.entry(db, key).filter(|it| it.is_cold())
@@ -152,6 +155,12 @@ impl Engine {
         self.tier.failure.take()
     }
 
+    /// Returns how many cold or cached values writes have used since the last call. A replay of
+    /// these writes would read them from the disk.
+    pub fn take_replay_reads(&mut self) -> u64 {
+        std::mem::take(&mut self.tier.replay_reads)
+    }
+
     /// Makes the values that a command reads resident, and marks them as used.
     #[inline(never)]
     pub(crate) fn prepare_values(
@@ -175,6 +184,9 @@ impl Engine {
                     return;
                 };
                 entry.mark_used();
+                if spec.flags.has(Flags::WRITE) && entry.location().is_some() {
+                    self.tier.replay_reads += 1;
+                }
                 if entry.is_cold() && is_live(entry, call) && result.is_ok() {
                     result = self.require(call.db, key);
                 }

@@ -3,6 +3,7 @@
 mod clock;
 mod commands;
 mod files;
+mod replay;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
