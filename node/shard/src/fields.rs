@@ -17,6 +17,8 @@ pub const AUX_CONTAINS: &str = "holdfast-contains";
 /// The auxiliary field with the slots that were emptied while the file was being written. Their
 /// keys are in the file and must be deleted after loading.
 pub const AUX_EMPTIED: &str = "holdfast-emptied-slots";
+/// Present if a snapshot has lost keys. It is then a key file, even without segments.
+pub const AUX_LOST: &str = "holdfast-lost";
 
 /// The auxiliary field with the sender's total number of keys, in a file that holds only the keys
 /// that another member requested.

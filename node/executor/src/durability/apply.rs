@@ -473,6 +473,7 @@ fn show_slots(ex: &mut Executor) {
 /// Applies the current settings to it.
 fn replace_engine_as_configured(ex: &mut Executor, engine: Engine) -> Engine {
     ex.apply_slices.prefetch = Default::default();
+    ex.snapshot.damage.has_saved_lost |= engine.has_lost();
     let settings = ex.core.engine.config().clone();
     let old = ex.replace_engine(engine);
     *ex.core.engine.config_mut() = settings;

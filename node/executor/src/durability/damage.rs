@@ -43,6 +43,9 @@ const LOST_BYTES: u32 = 16 << 10;
 const RETRY_MS: u64 = 1000;
 /// Each step of a pass adds this to the pause after it.
 const PAUSE_MS_PER_STEP: u64 = 10;
+/// Limits on the names of keys in the log.
+const NAMES_MAX: usize = 10;
+const NAME_BYTES_MAX: usize = 256;
 
 type Name = (u16, Box<[u8]>);
 
@@ -53,6 +56,8 @@ struct Pass {
     found: Vec<ColdKey>,
     steps: u64,
     unrepaired: usize,
+    /// Some of the unrepaired keys, unless the log must hide them.
+    names: Vec<String>,
 }
 
 /// This node's state when it requested a patch.
@@ -82,6 +87,10 @@ pub(crate) struct Damage {
     is_outrun: bool,
     /// The value of `repaired` when a snapshot was last requested.
     saved: u64,
+    /// Whether the snapshot may have lost keys, which make backups fail.
+    pub(super) has_saved_lost: bool,
+    /// The names that the last pass has found.
+    names: Vec<String>,
 }
 
 impl std::fmt::Debug for Damage {
@@ -138,13 +147,16 @@ impl Damage {
         }
     }
 
-    /// Requests a snapshot after a repair, which has changed only memory.
+    /// Requests a snapshot after a repair, which changes only memory, or once no key is lost.
     fn save_repairs(&mut self, core: &Core) {
         let count = self.repaired - std::mem::replace(&mut self.saved, self.repaired);
-        if count > 0
+        if count > 0 {
+            info!("Repaired {count} damaged values with another member's copies");
+        }
+        let is_outdated = !core.engine.has_lost() && std::mem::take(&mut self.has_saved_lost);
+        if (count > 0 || is_outdated)
             && let Some(group) = core.shard.journal.quorum().and_then(|it| it.group())
         {
-            info!("Repaired {count} damaged values with another member's copies");
             group.request_snapshot_rewrite();
         }
     }
@@ -184,10 +196,15 @@ impl Damage {
         if pass.unrepaired > self.unrepaired {
             error!(
                 "{} cold values are damaged, and no other member has supplied them. Commands on \
-                 their keys fail until one does, or until the keys are overwritten or deleted",
+                 their keys fail until one does, or until the keys are overwritten or deleted. \
+                 Set 'hide-user-data-from-log no' to log their names",
                 pass.unrepaired
             );
         }
+        if !pass.names.is_empty() && pass.names != self.names {
+            error!("The damaged keys include {}", pass.names.join(", "));
+        }
+        self.names = std::mem::take(&mut pass.names);
         self.unrepaired = pass.unrepaired;
         self.next_pass_ms = core.now.mono_ms() + RETRY_MS + pass.steps * PAUSE_MS_PER_STEP;
         self.pass = None;
@@ -207,6 +224,12 @@ impl Damage {
             core.wake(Wait::Repair);
         } else if let Some(pass) = &mut self.pass {
             pass.unrepaired += left.len();
+            if !core.config.yes("hide-user-data-from-log") {
+                for ColdKey { db, key, .. } in left.iter().take(NAMES_MAX - pass.names.len()) {
+                    let name = key[..key.len().min(NAME_BYTES_MAX)].escape_ascii();
+                    pass.names.push(format!("'{name}' in database {db}"));
+                }
+            }
         }
     }
 

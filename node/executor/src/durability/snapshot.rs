@@ -10,6 +10,7 @@ use crate::journal::JournalPos;
 use crate::persistence;
 use crate::persistence::pressure::Pressure;
 use crate::persistence::rdb::save::{is_full, write_sizes};
+use holdfast_engine::repair::LOST_SEGMENT;
 use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
 use holdfast_raft_log::batch_sizes::varied;
@@ -19,7 +20,7 @@ use holdfast_shard::apply;
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::entry::Level;
 use holdfast_shard::fields::{
-    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_POSITION, AUX_SLOTS, ranges_to_text, to_hex,
+    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_LOST, AUX_POSITION, AUX_SLOTS, ranges_to_text, to_hex,
 };
 use holdfast_shard::state::ShardState;
 use holdfast_store::attachment_of;
@@ -391,6 +392,10 @@ impl Snapshots {
         if settled.contains != settled.covers {
             let index = settled.contains.index.to_string();
             sink.writer.aux(AUX_CONTAINS, index.as_bytes());
+        }
+        if (sink.writer.segments().iter()).any(|it| it.id() == LOST_SEGMENT) {
+            sink.writer.aux(AUX_LOST, b"1");
+            self.damage.has_saved_lost = true;
         }
         // Readers of the log get the file without its last field, if that has the settings.
         for (name, value) in settled.state.snapshot_fields() {

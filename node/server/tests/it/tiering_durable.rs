@@ -184,6 +184,10 @@ fn a_key_without_a_good_copy_fails_until_it_is_overwritten_or_deleted() {
     assert!(client.error("GET a").starts_with("IOERR"));
     assert_eq!(client.ask("GET c"), value("c"));
     wait_figure(&mut cluster, primary, "ext_storage_damaged_values", 2);
+    client.ok("CONFIG SET hide-user-data-from-log no");
+    cluster.wait("the name", |it| {
+        it.log(primary).contains("'b' in database 0")
+    });
     client.ok("SET a new");
     assert_eq!(client.ask("DEL b"), "1");
     wait_figure(&mut cluster, primary, "ext_storage_damaged_values", 0);
