@@ -28,6 +28,7 @@ pub struct Written {
     pub(crate) last: EntryId,
     pub(crate) checksum: u32,
     pub(crate) attached: Vec<Attachment>,
+    pub(crate) is_incomplete: bool,
 }
 
 /// Writes a snapshot file and computes its checksum, so that a file that is later corrupted on disk
@@ -43,6 +44,7 @@ pub struct SnapshotWriter {
     is_paced: bool,
     synced: u64,
     attached: Vec<Attachment>,
+    is_incomplete: bool,
     pub(crate) len: u64,
     pub(crate) checksum: u32,
 }
@@ -66,6 +68,7 @@ impl SnapshotWriter {
             is_paced: false,
             synced: 0,
             attached: Vec::new(),
+            is_incomplete: false,
             len: 0,
             checksum: 0,
         }
@@ -75,6 +78,11 @@ impl SnapshotWriter {
     /// receive such a snapshot, so the caller must check the group's format level.
     pub fn attach(&mut self, attachments: impl IntoIterator<Item = Attachment>) {
         self.attached.extend(attachments);
+    }
+
+    /// Records that part of the state is lost, so that a receiver does not discard its own copy.
+    pub fn mark_incomplete(&mut self) {
+        self.is_incomplete = true;
     }
 
     /// Sets whether the following appends omit their pauses.
@@ -147,6 +155,7 @@ impl SnapshotWriter {
             last,
             checksum: self.checksum,
             attached: self.attached,
+            is_incomplete: self.is_incomplete,
         })
     }
 }

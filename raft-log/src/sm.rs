@@ -289,8 +289,13 @@ impl RaftStateMachine<Types> for StateMachine {
         // node would not start.
         self.log.settle().await?;
         // Adopt the snapshot durably before anything depends on it.
+        let has_data = self.role == Role::Data;
         let snapshot = loop {
-            match self.snapshots.adopt(snapshot.clone()).await {
+            match self
+                .snapshots
+                .replace_current(snapshot.clone(), has_data)
+                .await
+            {
                 Err(e) if is_full(&e) => tokio::time::sleep(FULL_RETRY).await,
                 adopted => break adopted?,
             }

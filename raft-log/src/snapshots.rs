@@ -38,7 +38,7 @@ use crate::types::{EntryId, SnapshotInfo};
 
 const DIR: &str = "snapshots";
 const CURRENT: &str = "current";
-const CURRENT_MAX: u64 = (1 << 20) + List::ENCODED_MAX as u64;
+const CURRENT_MAX: u64 = (1 << 20) + 2 * List::ENCODED_MAX as u64;
 /// Suffix of snapshot file names, after the file's number.
 const SUFFIX: &str = ".snapshot";
 /// Error text for a snapshot that ends before the log begins.
@@ -147,8 +147,17 @@ impl Stored {
     }
 
     pub fn damaged_attachments(&self) -> usize {
-        let files = self.file.iter().flat_map(|file| file.attached.files());
-        files.filter(|it| it.is_damaged()).count()
+        self.file
+            .as_ref()
+            .map_or(0, |it| it.attached.damaged().count())
+    }
+
+    /// Returns whether part of the application's state may be unreadable.
+    pub fn lacks_data(&self) -> bool {
+        self.file
+            .as_ref()
+            .is_some_and(|it| it.attached.is_incomplete)
+            || self.damaged_attachments() > 0
     }
 
     pub fn index(&self) -> u64 {
@@ -181,6 +190,8 @@ struct State {
     current: Option<Stored>,
     /// By index. May include the current snapshot.
     kept: BTreeMap<u64, Stored>,
+    /// The snapshot that is set aside. It is not in `kept`.
+    aside: Option<Stored>,
     /// Whether the store is closed, after which no snapshot is adopted.
     is_closed: bool,
     unused: Vec<PathBuf>,
@@ -257,7 +268,8 @@ impl Snapshots {
                 }
                 let listed = AttachmentMeta::decode_all(&header.attachments);
                 let listed = listed.map_err(|what| corrupt(&path, what))?;
-                let attached = attachments.recover(&listed, &lengths);
+                let mut attached = attachments.recover(&listed, &lengths);
+                attached.is_incomplete = header.is_incomplete;
                 Some(snapshots.file(file, header.len, header.checksum, attached))
             };
             named = Some(header.snapshot_id.clone());
@@ -464,6 +476,16 @@ impl Snapshots {
     /// # Errors
     /// Fails on a disk error, or if the group has stopped.
     pub async fn adopt(&self, stored: Stored) -> io::Result<Stored> {
+        self.replace_current(stored, false).await
+    }
+
+    /// Like [`Snapshots::adopt`]. With `may_set_aside`, the existing snapshot is [`kept`] if `stored`
+    /// lacks data.
+    pub(crate) async fn replace_current(
+        &self,
+        stored: Stored,
+        may_set_aside: bool,
+    ) -> io::Result<Stored> {
         let _one = self.inner.adopting.lock().await;
         if self.is_closed() {
             return Err(io::Error::other("the group has stopped"));
@@ -475,6 +497,10 @@ impl Snapshots {
             drop(stored);
             self.clean().await;
             return Ok(current);
+        }
+        let lacks_data = stored.lacks_data();
+        if lacks_data && may_set_aside {
+            self.set_aside(&stored).await?;
         }
         if let Some(file) = &stored.file {
             // Keep the file until the outcome is known, since this call may be cancelled.
@@ -498,6 +524,9 @@ impl Snapshots {
         self.inner.lock().in_doubt.clear();
         if let Some(file) = &stored.file {
             self.staging().on_adopted(&file.attached);
+        }
+        if !lacks_data {
+            self.release_aside().await;
         }
         self.clean().await;
         Ok(stored)
@@ -555,7 +584,11 @@ fn number_of(name: &str) -> Option<u64> {
 }
 
 fn encode_current(stored: &Stored) -> Bytes {
-    let mut header = header_of(&stored.meta);
+    encode(stored, header_of(&stored.meta))
+}
+
+/// Encodes `header`, with the fields that describe the files of `stored`.
+fn encode(stored: &Stored, mut header: SnapshotHeader) -> Bytes {
     if let Some(file) = &stored.file {
         header.snapshot_id = file
             .path
@@ -566,6 +599,7 @@ fn encode_current(stored: &Stored) -> Bytes {
         header.len = file.len;
         header.checksum = file.checksum;
         header.attachments = file.attached.encode();
+        header.is_incomplete = file.attached.is_incomplete;
     }
     let body = header.encode_to_vec();
     let mut data = BytesMut::from(&body[..]);

@@ -12,6 +12,8 @@ use crate::health::Condition;
 
 use crate::ticks::TICK;
 
+pub(crate) const LOG_BYTES_DEFAULT: u64 = 1 << 30;
+
 /// The role of a group member, which determines what it stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
@@ -138,6 +140,14 @@ impl SnapshotInfo {
         self.keep.0.as_ref().map_or(0, |it| it.attached.bytes())
     }
 
+    /// See [`SnapshotWriter::mark_incomplete`](crate::SnapshotWriter::mark_incomplete).
+    pub fn is_incomplete(&self) -> bool {
+        self.keep
+            .0
+            .as_ref()
+            .is_some_and(|it| it.attached.is_incomplete)
+    }
+
     /// Describes a file that no group owns, and that is never removed automatically.
     pub fn of_file(path: PathBuf, len: u64, last: EntryId) -> SnapshotInfo {
         SnapshotInfo {
@@ -246,7 +256,7 @@ impl GroupConfig {
             lease_margin: Duration::from_millis(60),
             absence_max: Duration::from_secs(10),
             segment_bytes: 64 * MIB,
-            log_bytes_max: 1024 * MIB,
+            log_bytes_max: LOG_BYTES_DEFAULT,
             log_bytes_keep: 256 * MIB,
             cache_bytes: match role {
                 Role::Data => 4 * MIB,

@@ -249,9 +249,16 @@ pub struct SnapshotHeader {
     /// ID (16), length (8) and CRC32C (4), in little-endian order.
     #[prost(bytes = "bytes", tag = "10")]
     pub attachments: ::prost::bytes::Bytes,
-    /// Only in a transfer: those of `attachments` that precede the snapshot's own file in the stream.
+    /// In a transfer: those of `attachments` that precede the snapshot's own file in the stream.
+    /// In the mark of a snapshot that is set aside: the damaged attachments of its successor.
     #[prost(bytes = "bytes", tag = "11")]
     pub included: ::prost::bytes::Bytes,
+    /// The application had lost part of its state when it wrote the snapshot.
+    #[prost(bool, tag = "12")]
+    pub is_incomplete: bool,
+    /// Only in the mark of a kept snapshot: it was replaced by a damaged one.
+    #[prost(bool, tag = "13")]
+    pub is_set_aside: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotChunk {

@@ -65,6 +65,8 @@ pub(crate) struct List {
     /// Sorted by ID.
     files: Vec<Arc<File>>,
     bytes: u64,
+    /// Whether the snapshot also refers to data that no file has.
+    pub is_incomplete: bool,
 }
 
 impl List {
@@ -78,9 +80,20 @@ impl List {
         self.bytes
     }
 
+    pub fn damaged(&self) -> impl Iterator<Item = AttachmentMeta> {
+        self.files
+            .iter()
+            .filter(|it| it.is_damaged())
+            .map(|it| it.meta)
+    }
+
     pub fn find(&self, id: u128) -> Option<&Arc<File>> {
         let at = self.files.binary_search_by_key(&id, |it| it.meta.id).ok()?;
         self.files.get(at)
+    }
+
+    pub fn encoded_len(&self) -> u64 {
+        (self.files.len() * ENCODED_BYTES) as u64
     }
 
     pub fn encode(&self) -> Bytes {
@@ -107,7 +120,11 @@ impl FromIterator<Arc<File>> for List {
         files.sort_unstable_by_key(|it| it.meta.id);
         files.dedup_by_key(|it| it.meta.id);
         let bytes = files.iter().map(|it| it.meta.len).sum();
-        List { files, bytes }
+        List {
+            files,
+            bytes,
+            is_incomplete: false,
+        }
     }
 }
 

@@ -126,6 +126,31 @@ async fn kept_pinned_and_doubtful_snapshots_hold_their_files() {
 }
 
 #[tokio::test]
+async fn a_snapshot_outlives_an_incomplete_successor_across_power_failures() {
+    for steps in 0.. {
+        let disk = MemDisk::new();
+        let before = start(&disk).await;
+        take(&before, 1).await.unwrap();
+        before.keep(&[1]).await;
+        let mut attached = List::default();
+        attached.is_incomplete = true;
+        let received = complete(&before, 5, attached).await.unwrap();
+        disk.power_off_after(steps);
+        let is_adopted = before.replace_current(received, true).await.is_ok();
+        disk.crash(Crash::Torn(steps));
+        let after = start(&disk).await;
+        after.keep(&[]).await;
+        assert_eq!(remaining(after.attachments()).await, [1]);
+        assert!(after.current().unwrap().lacks_data() || !is_adopted);
+        take(&after, 9).await.unwrap();
+        assert_eq!(remaining(after.attachments()).await, [9]);
+        if is_adopted {
+            return;
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_quarantined_snapshot_holds_its_files_until_the_repair_ends() {
     let disk = MemDisk::new();
     take(&start(&disk).await, 1).await.unwrap();

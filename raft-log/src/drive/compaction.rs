@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 use crate::app::Written;
+use crate::attachments::List;
 use crate::group::Core;
 use crate::injected_bugs::injected;
 use crate::log::SALTED;
@@ -21,7 +22,7 @@ use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
 use garbage::Garbage;
-use limits::{ABSENT, Limits, NEEDED, RETAINED, SLOW_MEMBER, Space};
+use limits::{ABSENT, Limits, NEEDED, RETAINED, SLOW_MEMBER, Space, short_interval};
 pub use turns::Turn;
 use turns::Wait;
 use witnesses::{WitnessSpace, send_to_witnesses};
@@ -185,10 +186,18 @@ impl DataNode {
             || core.compaction.snapshot_wanted.load(Ordering::Relaxed)
             || core.log.damaged_upto() > Some(covered);
         let limits = self.space.limits(core, current.as_ref());
+        let interval = current.as_ref().and_then(|it| short_interval(core, it));
+        // A snapshot would not cover the entries that are still to be applied.
+        let gain = || {
+            core.log
+                .bytes_after(covered)
+                .saturating_sub(core.log.bytes_after(applied))
+        };
         match &current {
             Some(current) if current.needs_rewrite() => true,
             _ if applied <= covered => false,
             _ if is_wanted => true,
+            _ if interval.is_some_and(|it| gain() >= it) => true,
             _ if !has_grown(core, current.as_ref(), applied, limits) => false,
             Some(current) if core.log.bytes_after(covered) < limits.extension => {
                 self.witnesses.is_short(core, current, limits).await
@@ -271,6 +280,7 @@ async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
         last,
         checksum,
         attached,
+        is_incomplete,
     } = match written {
         Ok(written) => written,
         Err(e) => {
@@ -306,9 +316,10 @@ async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
         // Flush the log, so that entries that conflict with the snapshot are removed from disk
         // before the snapshot is adopted. `install_snapshot` does the same.
         core.log.settle_unless_full().await?;
-        let path = path.clone();
+        let mut attached = List::from(&attached[..]);
+        attached.is_incomplete = is_incomplete;
         core.snapshots
-            .complete(meta, path, checksum, attached[..].into())
+            .complete(meta, path.clone(), checksum, attached)
             .await
     };
     let stored = match completed.await {
@@ -357,6 +368,7 @@ async fn purge(core: &Core, index: u64) -> Result<(), String> {
 /// more can be removed.
 fn compaction_limit(core: &Core, stored: &Stored) -> Option<u64> {
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
+    let max = short_interval(core, stored).unwrap_or(max);
     let keep = core.config.log_bytes_keep.min(max / 2);
     let upto = core.log.purge_point_retaining(stored.index(), keep)?;
     Some(upto.min(stored.index()))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use holdfast_ids::MemberId;
 use openraft::ServerState;
@@ -12,6 +12,7 @@ use crate::clock::Moment;
 use crate::health::Condition;
 use crate::incarnations::Mark;
 use crate::raft::{LogId, Membership};
+use crate::rt::lock;
 use crate::types::{Greeting, GroupStatus, MemberStatus, Role, SILENT};
 
 /// How long a node may take to apply a committed entry before it counts as lagging, in addition to
@@ -199,11 +200,15 @@ impl Core {
         let is_stopping = self.stopping.load(Ordering::Relaxed);
         let has_failed = metrics.running_state.is_err() && !is_stopping
             || self.log.watch_failed().get().is_some();
+        let lacks_room =
+            lock(&self.compaction.lacks_room_until).is_some_and(|it| Instant::now() < it);
         let reasons = [
             (self.removed.get(), Condition::Removed),
             (has_failed, Condition::DiskError),
             (self.log.activity().is_hung(), Condition::DiskHung),
             (self.log.is_full(), Condition::DiskFull),
+            (lacks_room, Condition::StorageFull),
+            (self.repair.is_pending() && lacks_room, Condition::DiskFull),
             (self.repair.is_pending(), Condition::Repairing),
             (is_stopping || self.loads_snapshot(), Condition::Loading),
             (votes && self.is_cut_off(metrics), Condition::NoQuorum),

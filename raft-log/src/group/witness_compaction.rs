@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard};
+use std::time::Instant;
 
 use holdfast_ids::MemberId;
 
@@ -80,6 +81,8 @@ pub(crate) struct Compaction {
     pub is_retaining: AtomicBool,
     /// Number of received snapshots that are waiting for the `App` to finish earlier work.
     pub snapshots_waiting: AtomicU64,
+    /// Until when this node reports that it lacks the space for the leader's attachments.
+    pub lacks_room_until: Mutex<Option<Instant>>,
     /// How far this node has allowed the witnesses to compact their logs.
     cuts: Mutex<Cuts>,
 }

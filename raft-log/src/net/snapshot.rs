@@ -212,6 +212,7 @@ pub fn send_snapshot(
             .ok_or_else(|| Status::not_found("this witness has no snapshot to send"))?;
         header.len = file.len;
         header.attachments = file.attached.encode();
+        header.is_incomplete = file.attached.is_incomplete;
         let included = offer(&mut client, &header, &file).await?;
         header.included = AttachmentMeta::encode_all(included.iter().map(|it| it.meta));
         let until_answered = match header.keep_only {

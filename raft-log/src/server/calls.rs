@@ -268,7 +268,7 @@ impl RaftService for Service {
             has_turn: core.compaction.turn.on_asked(from < core.config.me),
             log_bytes: core.log.bytes_after(covered),
             free_bytes: core.log.free_bytes().await / groups,
-            has_damage: current.is_some_and(|it| it.damaged_attachments() > 0),
+            has_damage: current.is_some_and(|it| it.lacks_data()),
         }))
     }
 

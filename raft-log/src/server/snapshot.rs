@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use holdfast_proto::raft as wire;
 use openraft::Snapshot;
@@ -15,10 +15,18 @@ use crate::attachments::{AttachmentMeta, Attachments, List};
 use crate::disk::{OpenMode, is_full};
 use crate::group::Core;
 use crate::raft::{Malformed, vote_from_wire, vote_to_wire};
+use crate::rt::lock;
 use crate::snapshots::Stored;
+use crate::types::Role;
 
 /// Free disk space required after a snapshot has been received.
 const ROOM_LEFT: u64 = 64 << 10;
+/// How long a lack of space is reported. The leader tries again sooner.
+const REPORT_TIME: Duration = Duration::from_secs(15);
+/// The time allowed for [`save_own_state`] is this, plus the time to write at the rate below.
+const SAVE_TIME: Duration = Duration::from_secs(10);
+const SAVE_BYTES_PER_SECOND: u64 = 8 << 20;
+const SAVE_POLL: Duration = Duration::from_millis(50);
 
 /// Converts a write error to a status. On `ResourceExhausted`, the sender retries after a delay.
 fn unwritten(error: io::Error) -> Status {
@@ -26,6 +34,12 @@ fn unwritten(error: io::Error) -> Status {
         true => Status::resource_exhausted(error.to_string()),
         false => stopped(error),
     }
+}
+
+/// Returns the free space for a new `current`, and for the mark that may set the old one aside.
+fn room_to_adopt(core: &Core, attached: &List) -> u64 {
+    let own = core.snapshots.current().and_then(|it| it.file);
+    ROOM_LEFT + 2 * attached.encoded_len() + own.map_or(0, |it| it.attached.encoded_len())
 }
 
 /// Keeps the offered attachments that this member has, and asks for the others.
@@ -112,20 +126,26 @@ pub(super) async fn receive(
     file.set_urgent(is_urgent);
     // Leave space for the log, which keeps growing in the meantime.
     let bytes = len.saturating_add(core.config.segment_bytes);
-    if let Err(error) = file.check_free_space(bytes).await {
+    let checked = file.check_free_space(bytes).await;
+    let is_stuck = checked.is_err() && !header.keep_only && !listed.is_empty();
+    *lock(&core.compaction.lacks_room_until) = is_stuck.then(|| Instant::now() + REPORT_TIME);
+    if let Err(error) = checked {
         tracing::warn!(shard = %core.config.shard, "rejected a snapshot: {error}");
         // The attachments of a quarantined snapshot must not prevent its replacement.
         core.snapshots.attachments().release_leftovers();
         return Err(unwritten(error));
     }
-    let attached = receive_attachments(core, &listed, &included, is_urgent, chunks).await?;
+    let mut attached = receive_attachments(core, &listed, &included, is_urgent, chunks).await?;
+    attached.is_incomplete = header.is_incomplete;
     receive_file(&mut file, header.len, chunks).await?;
     file.sync().await.map_err(unwritten)?;
     // Check the free space again, because the disk may have filled up during the transfer.
     // Installing the snapshot needs a little more space. Without it, openraft would wait
     // indefinitely for space that this very file occupies, and would neither vote nor accept
     // entries.
-    file.check_free_space(ROOM_LEFT).await.map_err(unwritten)?;
+    file.check_free_space(room_to_adopt(core, &attached))
+        .await
+        .map_err(unwritten)?;
     Ok((file.checksum, attached))
 }
 
@@ -163,6 +183,28 @@ async fn until_idle(core: &Core) -> Result<(), Status> {
     idle.await.map_err(stopped)
 }
 
+/// Tries to bring the snapshot that will be set aside up to date, because the log is discarded. The
+/// time is limited: a former leader cannot complete a snapshot of uncommitted writes.
+async fn save_own_state(core: &Core) {
+    let covered = || core.snapshots.current().map_or(0, |it| it.index());
+    let failures = || core.compaction.failures.load(Ordering::Relaxed);
+    let (applied, failed) = (core.applied.last().map_or(0, |it| it.index), failures());
+    let bytes =
+        core.snapshots.current().map_or(0, |it| it.bytes()) + core.log.bytes_after(covered());
+    let deadline = Instant::now() + SAVE_TIME + Duration::from_secs(bytes / SAVE_BYTES_PER_SECOND);
+    let _hurry = core.context.disk.pacer().hurry();
+    core.compaction
+        .snapshot_wanted
+        .fetch_or(covered() < applied, Ordering::Relaxed);
+    while covered() < applied
+        && failures() == failed
+        && Instant::now() < deadline
+        && !core.stopping.load(Ordering::Relaxed)
+    {
+        tokio::time::sleep(SAVE_POLL).await;
+    }
+}
+
 /// Fails if the disk filled up while the snapshot was waiting for the `App`. See [`receive`].
 async fn check_room_again(core: &Core, stored: &Stored) -> Result<(), Status> {
     let Some(file) = &stored.file else {
@@ -170,7 +212,9 @@ async fn check_room_again(core: &Core, stored: &Stored) -> Result<(), Status> {
     };
     let open = core.snapshots.disk().open(&file.path, OpenMode::Read).await;
     let open = open.map_err(unwritten)?;
-    check_free_space(&*open, ROOM_LEFT).await.map_err(unwritten)
+    check_free_space(&*open, room_to_adopt(core, &file.attached))
+        .await
+        .map_err(unwritten)
 }
 
 /// Installs a received snapshot, or only stores it if `keep_only` is set.
@@ -190,6 +234,9 @@ pub(super) async fn install(
         });
     }
     until_idle(core).await?;
+    if core.config.role == Role::Data && stored.lacks_data() && core.snapshots.aside().is_none() {
+        save_own_state(core).await;
+    }
     let checked = check_room_again(core, &stored).await;
     if let Err(status) = checked {
         drop(stored);

@@ -3,11 +3,20 @@
 //! `NUMBER.kept` marks `NUMBER.snapshot`, and has the format of `current`. It is written while the
 //! snapshot is still current, so that no crash turns the file into a leftover. The group does not
 //! depend on kept snapshots: one with a damaged mark is simply removed.
+//!
+//! A data node that installs a damaged snapshot may have the last good copy of the affected values.
+//! It *sets aside* its own snapshot for the operator, until it adopts one without damage: by then,
+//! the values have been repaired, overwritten or deleted.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{CURRENT_MAX, Snapshots, Stored, encode_current, meta_from_header, parse};
+use holdfast_proto::raft::SnapshotHeader;
+
+use super::{
+    CURRENT_MAX, Snapshots, Stored, encode, encode_current, header_of, meta_from_header, parse,
+};
 use crate::attachments::AttachmentMeta;
 use crate::disk;
 
@@ -36,7 +45,11 @@ impl Snapshots {
         if self.is_closed() {
             return;
         }
+        let aside = self.aside().as_ref().and_then(mark_of);
         for stored in self.all() {
+            if aside.is_some() && mark_of(&stored) == aside {
+                continue;
+            }
             let index = stored.index();
             let is_wanted = indexes.contains(&index) && !stored.is_damaged();
             let before = match is_wanted {
@@ -59,18 +72,64 @@ impl Snapshots {
         }
     }
 
+    pub fn aside(&self) -> Option<Stored> {
+        self.inner.lock().aside.clone()
+    }
+
+    /// Sets the current snapshot aside, unless an earlier one is, which predates more of the damage.
+    pub(super) async fn set_aside(&self, successor: &Stored) -> io::Result<()> {
+        let Some(own) = self.aside().or_else(|| self.current()) else {
+            return Ok(());
+        };
+        let (Some(file), Some(successor)) = (&own.file, &successor.file) else {
+            return Ok(());
+        };
+        let header = SnapshotHeader {
+            is_set_aside: true,
+            included: AttachmentMeta::encode_all(successor.attached.damaged()),
+            ..header_of(&own.meta)
+        };
+        let mark = file.path.with_extension(EXTENSION);
+        disk::replace(&*self.disk, &mark, encode(&own, header)).await?;
+        tracing::error!(
+            "A snapshot with damaged values replaces this node's data. Until they are repaired, \
+             overwritten or deleted, the node keeps its data as of log entry {}, which may have \
+             them. To export it: holdfast check-rdb {} --export old.rdb",
+            own.index(),
+            file.path.display()
+        );
+        // `own` keeps the file from being dropped under the lock.
+        let mut state = self.inner.lock();
+        state.kept.retain(|_, it| mark_of(it) != mark_of(&own));
+        state.aside = Some(own.clone());
+        Ok(())
+    }
+
+    pub(super) async fn release_aside(&self) {
+        let aside = self.inner.lock().aside.take();
+        if let Some(mark) = aside.as_ref().and_then(mark_of) {
+            tracing::info!("No damaged values remain, so the older snapshot is removed");
+            self.discard(&mark).await;
+            // If the mark survives, the next snapshot after a restart removes it.
+            let _ = self.disk.sync_dir(&self.dir).await;
+        }
+    }
+
     /// At startup, takes the kept snapshots and their marks off the list of leftovers.
     pub(super) async fn recover_kept(&self, lengths: &BTreeMap<u128, u64>) {
         let leftovers = self.inner.lock().unused.clone();
         for mark in leftovers {
             if mark.extension().is_some_and(|it| it == EXTENSION)
-                && let Some(stored) = self.read_mark(&mark, lengths).await
+                && let Some((stored, is_set_aside)) = self.read_mark(&mark, lengths).await
             {
                 let mut state = self.inner.lock();
                 state
                     .unused
                     .retain(|it| it.with_extension(EXTENSION) != mark);
-                let duplicate = state.kept.insert(stored.index(), stored);
+                let duplicate = match is_set_aside {
+                    true => state.aside.replace(stored),
+                    false => state.kept.insert(stored.index(), stored),
+                };
                 // Dropping a snapshot takes the lock.
                 drop(state);
                 drop(duplicate);
@@ -78,17 +137,22 @@ impl Snapshots {
         }
     }
 
-    async fn read_mark(&self, mark: &Path, lengths: &BTreeMap<u128, u64>) -> Option<Stored> {
+    /// Returns the marked snapshot, and whether it is set aside.
+    async fn read_mark(
+        &self,
+        mark: &Path,
+        lengths: &BTreeMap<u128, u64>,
+    ) -> Option<(Stored, bool)> {
         let current = self.current()?;
         if mark_of(&current)? == mark {
-            return Some(current);
+            return Some((current, false));
         }
         let data = disk::read_all(&*self.disk, mark, CURRENT_MAX).await.ok()?;
         let header = parse(&data.into()).ok()?;
         let meta = meta_from_header(&header).ok()?;
         let path = self.dir.join(&header.snapshot_id);
         let len = self.disk.stat(&path).await.ok()??.len;
-        let is_older = meta.last_log_id < current.meta.last_log_id;
+        let is_older = meta.last_log_id < current.meta.last_log_id || header.is_set_aside;
         if len != header.len || !is_older || path.with_extension(EXTENSION) != mark {
             return None;
         }
@@ -96,11 +160,16 @@ impl Snapshots {
         let listed = AttachmentMeta::decode_all(&header.attachments).ok()?;
         let shared = &current.file.as_ref()?.attached;
         let is_lost = |id| !lengths.contains_key(&id) && shared.find(id).is_none();
-        if listed.iter().any(|it| is_lost(it.id)) {
+        if !header.is_set_aside && listed.iter().any(|it| is_lost(it.id)) {
             return None;
+        }
+        for damaged in AttachmentMeta::decode_all(&header.included).ok()? {
+            if let Some(file) = shared.find(damaged.id) {
+                file.mark_damaged("its sender had no intact copy");
+            }
         }
         let attached = self.attachments().recover(&listed, lengths);
         let file = Some(self.file(path, len, header.checksum, attached));
-        Some(Stored { meta, file })
+        Some((Stored { meta, file }, header.is_set_aside))
     }
 }

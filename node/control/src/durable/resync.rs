@@ -236,6 +236,9 @@ pub(super) async fn serve(
         send(Vec::new()).await?;
         sleep(POLL).await;
     };
+    if snapshot.is_incomplete() {
+        return Err(io::Error::other("the primary has damaged values"));
+    }
     let segments = snapshot.attachments();
     let head = SnapshotHead {
         last: Some(wire::encode_entry(snapshot.last)),

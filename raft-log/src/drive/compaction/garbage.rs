@@ -7,7 +7,7 @@ use crate::snapshots::File;
 
 /// Garbage of the attachments' size divided by this is freed at once, if it exceeds the cost.
 const PROMPT_DIVISOR: u64 = 8;
-/// Garbage of their size divided by this is freed after a delay, which limits the rate at which
+/// Garbage from their size divided by this is freed after a delay, which limits the rate at which
 /// such snapshots write.
 const DELAYED_DIVISOR: u64 = 32;
 const DELAY_BASE: Duration = Duration::from_secs(3);
@@ -65,7 +65,9 @@ impl Garbage {
             room,
         } = sizes;
         let prompt = (attached / PROMPT_DIVISOR).max(prompt_min).min(room / 2);
-        let is_notable = garbage >= (attached / DELAYED_DIVISOR).min(room / 2);
+        // Within these bounds, a snapshot must free twice as much as it writes.
+        let notable = (2 * file).clamp(attached / DELAYED_DIVISOR, attached / PROMPT_DIVISOR);
+        let is_notable = garbage >= notable.min(room / 2);
         let since = self.since.unwrap_or(now);
         let delay = DELAY_BASE + Duration::from_secs(file / DELAYED_BYTES_PER_SECOND);
         let is_due = garbage >= prompt.max(file) || is_notable && now >= since + delay;
@@ -82,15 +84,15 @@ mod tests {
     fn more_garbage_or_less_room_brings_a_snapshot_sooner() {
         for (garbage, room, expected) in [
             (400, 9000, [true, true]),
-            (100, 9000, [false, true]),
-            (60, 9000, [false, false]),
+            (120, 9000, [false, true]),
+            (110, 9000, [false, false]),
             (60, 100, [true, true]),
             (10, 0, [false, true]),
         ] {
             let sizes = Sizes {
                 garbage,
                 attached: 3200,
-                file: 50,
+                file: 60,
                 prompt_min: 64,
                 room,
             };

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use crate::group::Core;
 use crate::snapshots::Stored;
+use crate::types::LOG_BYTES_DEFAULT;
 
 /// The target size is at least the size of the snapshot divided by this. Many entries arrive while
 /// a large snapshot is written, sent and loaded. With a fixed size, members would never catch up.
@@ -29,6 +30,23 @@ pub const NEEDED: u64 = 5;
 pub const SLOW_MEMBER: u64 = 6;
 /// The same for an absent member, if the snapshot has attachments.
 pub const ABSENT: u64 = 2;
+/// A [`short_interval`] is at least this size, and the attachments' size divided by the divisor.
+const SHORT_INTERVAL_MIN: u64 = 128 << 20;
+const SHORT_INTERVAL_DIVISOR: u64 = 16;
+
+/// Returns the growth of the log after which a snapshot with attachments is replaced, if that is
+/// less than the default size, which would take much of a small shard's disk. Any other configured
+/// size applies as it is. The limits for members that lag do not change.
+pub fn short_interval(core: &Core, stored: &Stored) -> Option<u64> {
+    let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
+    short_interval_of(max, stored.bytes(), stored.attached_bytes())
+}
+
+fn short_interval_of(max: u64, file: u64, attached: u64) -> Option<u64> {
+    let min = SHORT_INTERVAL_MIN.max(attached / SHORT_INTERVAL_DIVISOR);
+    let interval = min.max(file * INTERVAL_FILES);
+    (attached > 0 && max == LOG_BYTES_DEFAULT && interval < max).then_some(interval)
+}
 
 #[derive(Clone, Copy)]
 pub struct Limits {
@@ -179,6 +197,21 @@ mod tests {
         assert_eq!((ample.target, ample.extension), (10, 160));
         assert!(ample.bytes(ABSENT) >= 8080 / 4);
         assert!(2 * 80 + Limits::new(1, 80, 8000, 900).bytes(SLOW_MEMBER) <= 900);
+    }
+
+    #[test]
+    fn a_small_file_with_attachments_shortens_only_the_default_interval() {
+        for (max, file, attached, expected) in [
+            (1024, 70, 2000, Some(140)),
+            (1024, 1, 10, Some(128)),
+            (1024, 1, 8000, Some(500)),
+            (1024, 600, 2000, None),
+            (1024, 70, 0, None),
+            (4096, 70, 2000, None),
+        ] {
+            let interval = short_interval_of(max << 20, file << 20, attached << 20);
+            assert_eq!(interval.map(|it| it >> 20), expected);
+        }
     }
 
     #[test]

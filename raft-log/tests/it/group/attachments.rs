@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use holdfast_raft_log::Role;
-use holdfast_raft_log::disk::Disk;
+use holdfast_raft_log::disk::{Disk, MemDisk};
+use holdfast_raft_log::{Condition, GroupConfig, Role};
 
 use crate::common::cluster::*;
 use crate::common::*;
@@ -14,6 +14,11 @@ async fn attach(node: &Node, id: u8, len: usize) {
     writer.append(vec![id; len].into()).await.unwrap();
     let attachment = writer.finish().await.unwrap();
     node.list.lock().unwrap().attached.push(attachment);
+}
+
+fn without_scrub(config: &mut GroupConfig) {
+    compact_early(config);
+    config.scrub_rate = 0;
 }
 
 fn path(node: &Node, id: u128) -> std::path::PathBuf {
@@ -65,10 +70,7 @@ fn garbage_is_freed_without_new_entries() {
 #[test]
 fn a_member_receives_only_what_it_lacks_even_if_that_is_damaged() {
     run(async {
-        let cluster = Cluster::new(|config| {
-            compact_early(config);
-            config.scrub_rate = 0;
-        });
+        let cluster = Cluster::new(without_scrub);
         let (a, disk) = (cluster.one().await, &cluster.disk);
         let w = cluster.join(2, Role::Witness).await;
         attach(&a, 1, 4).await;
@@ -94,6 +96,87 @@ fn a_member_receives_only_what_it_lacks_even_if_that_is_damaged() {
             [&a, &b].map(|it| it.group.attachments().damaged().len()),
             [2, 2]
         );
+        for node in [a, b, w] {
+            node.stop().await;
+        }
+    });
+}
+
+#[test]
+fn a_member_keeps_its_own_data_while_what_it_received_is_damaged() {
+    run(async {
+        let cluster = Cluster::new(without_scrub);
+        let ([a, b, w], disk) = (cluster.three(Role::Witness).await, &cluster.disk);
+        assert!(a.write("early").await);
+        until("b applies it", LONG, || b.items() == a.items()).await;
+        attach(&b, 1, 4).await;
+        rewrite(&b).await;
+        let own = path(&b, 1);
+        b.stop().await;
+        attach(&a, 2, 4).await;
+        disk.set_content(&path(&a, 2), vec![7; 4]);
+        outrun(&a, &a).await;
+        let b = cluster.start(1, Role::Data).await;
+        until("b catches up", LONG, || b.items() == a.items()).await;
+        b.stop().await;
+        let b = cluster.start(1, Role::Data).await;
+        rewrite(&b).await;
+        b.group.attachments().remove_unused().await;
+        assert_eq!(disk.content(&own).unwrap(), [1; 4]);
+        b.list.lock().unwrap().attached.clear();
+        until("it is removed", LONG, || disk.content(&own).is_none()).await;
+        for node in [a, b, w] {
+            node.stop().await;
+        }
+    });
+}
+
+#[test]
+fn an_interrupted_transfer_resumes() {
+    run(async {
+        let cluster = Cluster::new(without_scrub);
+        let ([a, b, w], disk) = (cluster.three(Role::Witness).await, &cluster.disk);
+        let relay = cluster.relay(1, 200_000).await;
+        b.stop().await;
+        attach(&a, 1, 4).await;
+        attach(&a, 2, 2 << 20).await;
+        outrun(&a, &a).await;
+        let b = cluster.start(1, Role::Data).await;
+        let has = |id| b.group.attachments().get(id).is_some();
+        until("the first file arrives", LONG, || has(1)).await;
+        relay.abort();
+        assert!(!has(2));
+        // A second transfer would overwrite this.
+        disk.set_content(&path(&b, 1), vec![9; 4]);
+        cluster.heal(1);
+        until("b catches up", LONG, || b.items() == a.items()).await;
+        assert_eq!(disk.content(&path(&b, 1)).unwrap(), [9; 4]);
+        assert!(disk.content(&path(&b, 2)) == disk.content(&path(&a, 2)));
+        for node in [a, b, w] {
+            node.stop().await;
+        }
+    });
+}
+
+#[test]
+fn a_member_reports_that_it_has_no_room_for_the_attachments() {
+    run(async {
+        let (cluster, small) = (Cluster::new(without_scrub), MemDisk::new());
+        let a = cluster.one().await;
+        let w = cluster.join(2, Role::Witness).await;
+        let start = || cluster.start_on(&small, 1, Role::Data, id(1));
+        let b = start().await.unwrap();
+        b.group.join(&[name(0)]).await.unwrap();
+        b.stop().await;
+        attach(&a, 1, 2 << 20).await;
+        outrun(&a, &a).await;
+        small.set_capacity(Some(2 << 20));
+        let b = start().await.unwrap();
+        let is_full = || b.group.status().condition == Condition::StorageFull;
+        until("b refuses", LONG, is_full).await;
+        small.set_capacity(None);
+        until("b catches up", LONG, || b.items() == a.items()).await;
+        assert!(!is_full());
         for node in [a, b, w] {
             node.stop().await;
         }
