@@ -434,7 +434,10 @@ async fn write_file(
     loop {
         let step = cx.executor.run(StepHeldExport(id)).await;
         let Some((bytes, done)) = step.map_err(gone)? else {
-            return Err(std::io::Error::other("the shard's state was replaced"));
+            let why = cx
+                .executor
+                .read(move |ex| ex.core.engine.snapshot_failure(id));
+            return Err(std::io::Error::other(why.await.map_err(gone)?));
         };
         let len = bytes.len() as u64;
         if let Err(error) = file.write_at(offset, bytes.into()).await {

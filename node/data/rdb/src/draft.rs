@@ -47,7 +47,7 @@ impl Draft {
     /// Returns the current size in bytes. The packed size is usually smaller and at most slightly
     /// larger. A cold value counts with the size of its reference.
     pub fn len(&self) -> usize {
-        self.bytes.len() + self.gap.as_ref().map_or(0, |it| size_of_val(&it.cold[..]))
+        self.bytes.len() + self.gap.as_ref().map_or(0, |it| it.bytes)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -78,6 +78,7 @@ impl Draft {
             cold,
             db,
             is_last,
+            ..
         } = *self.gap.take()?;
         let later = self.strings.partition_point(|it| it.0 < at);
         let rest = Draft {
@@ -184,6 +185,7 @@ impl Draft {
         if let Some(mut later) = other.gap {
             let mark = self.mark_gap(later.db);
             mark.at = at + later.at;
+            mark.bytes += later.bytes;
             mark.cold.append(&mut later.cold);
         }
     }

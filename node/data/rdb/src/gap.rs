@@ -4,10 +4,12 @@ use crate::draft::Draft;
 use holdfast_engine::AccessNote;
 use holdfast_engine::tier::ColdRef;
 
-/// A key that an export still lacks. Its name is in its record.
+/// A key that an export still lacks.
 #[derive(Clone, Debug)]
 pub struct ColdExport {
     pub db: u32,
+    /// For error messages. Usually empty, because the record has the name.
+    pub key: Box<[u8]>,
     pub expire_at_ms: Option<u64>,
     pub access: Option<AccessNote>,
     pub cold: ColdRef,
@@ -30,6 +32,8 @@ pub struct Gap {
 #[derive(Debug, Default)]
 pub(crate) struct Mark {
     pub at: usize,
+    /// The memory of `cold`.
+    pub bytes: usize,
     pub cold: Vec<ColdExport>,
     pub db: Option<u32>,
     pub is_last: bool,

@@ -3,7 +3,7 @@
 use crate::format::RdbVersion;
 use crate::writer::RdbWriter;
 use holdfast_engine::derived::MemoryGauge;
-use holdfast_engine::tier::ColdRef;
+use holdfast_engine::tier::{ColdRef, SegmentState};
 use holdfast_engine::{Eviction, SnapshotSink, TypeLimits, ValueRef};
 use std::any::Any;
 
@@ -32,6 +32,9 @@ pub struct RdbSink {
     /// See [`SnapshotSink::is_for_disk`].
     pub is_for_disk: bool,
     pub cold: ColdMode,
+    /// Whether an export gets the names of all cold keys, and not only of those that may be damaged.
+    pub names_cold: bool,
+    has_failed_read: bool,
     keys: u64,
 }
 
@@ -49,6 +52,8 @@ impl RdbSink {
             waiting_bytes: 0,
             is_for_disk: false,
             cold: ColdMode::default(),
+            names_cold: false,
+            has_failed_read: false,
             keys: 0,
         }
     }
@@ -87,10 +92,16 @@ impl SnapshotSink for RdbSink {
         match self.cold {
             ColdMode::Read => match cold.read(key, &TypeLimits::default()) {
                 Ok(value) => writer.key(db, key, expire_at_ms, value.as_ref()),
-                Err(_) => writer.abandon(),
+                Err(_) => {
+                    self.has_failed_read = true;
+                    writer.abandon();
+                }
             },
             ColdMode::Locations => writer.location(db, key, expire_at_ms, &cold),
-            ColdMode::Export => writer.export(db, expire_at_ms, cold),
+            ColdMode::Export => {
+                let is_named = self.names_cold || cold.segment.state() == SegmentState::Retired;
+                writer.export(db, if is_named { key } else { &[] }, expire_at_ms, cold);
+            }
         }
     }
 
@@ -127,6 +138,10 @@ impl SnapshotSink for RdbSink {
 
     fn has_overflowed(&self) -> bool {
         self.writer.has_overflowed()
+    }
+
+    fn has_failed_read(&self) -> bool {
+        self.has_failed_read
     }
 
     fn pending_bytes(&self) -> usize {

@@ -193,11 +193,14 @@ impl RdbWriter {
     }
 
     /// Leaves a cold key to the consumer of the drafts; see [`Draft::take_gap`].
-    pub fn export(&mut self, db: u32, expire_at_ms: Option<u64>, cold: ColdRef) {
+    pub fn export(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, cold: ColdRef) {
         let (selected, access) = (self.db, self.access.take());
         self.has_gaps = true;
-        self.target().mark_gap(selected).cold.push(ColdExport {
+        let mark = self.target().mark_gap(selected);
+        mark.bytes += size_of::<ColdExport>() + key.len();
+        mark.cold.push(ColdExport {
             db,
+            key: key.into(),
             expire_at_ms,
             access,
             cold,

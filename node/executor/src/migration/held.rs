@@ -125,7 +125,13 @@ pub(crate) fn begin_held_export(
 /// Returns the next bytes of an export and, with the last bytes, whether all keys were written.
 /// Returns `None` if the snapshot no longer exists.
 pub(crate) fn export_held_step(core: &mut Core, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
-    let done = match core.engine.snapshot_step(id, varied(STEP_KEYS, 1)) {
+    // Each cold value takes a blocking read.
+    let keys = if core.engine.has_cold() {
+        1
+    } else {
+        varied(STEP_KEYS, 1)
+    };
+    let done = match core.engine.snapshot_step(id, keys) {
         SnapshotProgress::More => false,
         SnapshotProgress::Done => true,
         SnapshotProgress::Unknown => return None,

@@ -20,6 +20,8 @@ pub(super) struct Overflows {
     /// Each with the stable number of its database, and the epoch in which it became hot.
     hot_keys: VecDeque<(u16, Box<[u8]>, u32)>,
     ended: VecDeque<SnapshotId>,
+    /// The snapshots that an unreadable value has ended.
+    unreadable: VecDeque<SnapshotId>,
 }
 
 fn remember<T>(list: &mut VecDeque<T>, item: T) {
@@ -78,6 +80,11 @@ impl Snapshots {
         while let Some(id) =
             (self.running.iter()).find_map(|s| s.sink.has_overflowed().then_some(s.id))
         {
+            if self.sink(id).is_some_and(|it| it.has_failed_read()) {
+                self.end(id);
+                remember(&mut self.overflows.unreadable, id);
+                continue;
+            }
             // Other values cannot be written while a large one is incomplete.
             if self
                 .sink(id)
@@ -121,6 +128,9 @@ impl Engine {
     pub fn snapshot_failure(&self, id: SnapshotId) -> &'static str {
         match self.snapshot_has_overflowed(id) {
             true => "the node lacks the memory to buffer the snapshot",
+            false if self.snapshots.overflows.unreadable.contains(&id) => {
+                "a value cannot be read from the disk"
+            }
             false => "the dataset was replaced",
         }
     }

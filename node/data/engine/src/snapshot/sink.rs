@@ -86,6 +86,11 @@ pub trait SnapshotSink: Send {
         false
     }
 
+    /// Returns whether the data was dropped because a cold value was unreadable instead.
+    fn has_failed_read(&self) -> bool {
+        false
+    }
+
     /// Allows downcasting to the concrete sink after
     /// [`Engine::snapshot_finish`](crate::Engine::snapshot_finish).
     fn into_any(self: Box<Self>) -> Box<dyn Any>;

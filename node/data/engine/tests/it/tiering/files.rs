@@ -174,3 +174,17 @@ fn records_of_the_wrong_length_are_refused() {
         }
     }
 }
+
+#[test]
+fn a_snapshot_reports_an_unreadable_value() {
+    let mut engine = node_with(&["SET k value"]).engine;
+    let writer = spill(&mut engine);
+    writer.segment.records.lock().unwrap().clear();
+    let id = engine.snapshot_begin(SlotFilter::All, Box::new(RdbSink::new(RdbVersion::V80)));
+    while engine.snapshot_step(id, 1) == SnapshotProgress::More {}
+    assert!(engine.snapshot_finish(id).is_none());
+    assert_eq!(
+        engine.snapshot_failure(id),
+        "a value cannot be read from the disk"
+    );
+}
