@@ -193,21 +193,14 @@ impl LoadBatch {
         self.push_content(head, Content::Int(value));
     }
 
-    /// Adds a key with a cold value in one of `segments`. Within a batch, that list may only grow.
+    /// Sets the segments that the locations in this batch refer to.
+    pub fn set_segments(&mut self, segments: Arc<Vec<Handle>>) {
+        self.segments = Some(segments);
+    }
+
+    /// Adds a key with a cold value. Call [`set_segments`](Self::set_segments) before loading it.
     #[inline]
-    pub fn push_cold(
-        &mut self,
-        head: &LoadHead<'_>,
-        segments: &Arc<Vec<Handle>>,
-        location: Location,
-    ) {
-        if !self
-            .segments
-            .as_ref()
-            .is_some_and(|it| Arc::ptr_eq(it, segments))
-        {
-            self.segments = Some(segments.clone());
-        }
+    pub fn push_cold(&mut self, head: &LoadHead<'_>, location: Location) {
         self.push_content(head, Content::Cold(location));
     }
 

@@ -22,6 +22,19 @@ impl RdbReader {
         batch: &mut LoadBatch,
         size: BatchSize,
     ) -> Result<Option<Event>, RdbError> {
+        let event = self.fill_batch(batch, size);
+        // If the list were shared earlier, each declaration would copy it.
+        if !self.segments.all.is_empty() {
+            batch.set_segments(self.segments.all.clone());
+        }
+        event
+    }
+
+    fn fill_batch(
+        &mut self,
+        batch: &mut LoadBatch,
+        size: BatchSize,
+    ) -> Result<Option<Event>, RdbError> {
         let from = self.offset();
         loop {
             if self.is_at_record() {
@@ -61,11 +74,7 @@ impl RdbReader {
                         frequency,
                     }
                     .head(db, &key);
-                    batch.push_cold(
-                        &head,
-                        &self.segments.all,
-                        cold.location(self.segments.latest),
-                    );
+                    batch.push_cold(&head, cold.location(self.segments.latest));
                 }
                 other => return Ok(other),
             }
@@ -197,7 +206,7 @@ fn read_small_key(
         return Ok(true);
     }
     if kind == op::LOCATION {
-        batch.push_cold(&head, &segments.all, segments.read_location(input)?);
+        batch.push_cold(&head, segments.read_location(input)?);
         return Ok(true);
     }
     if LongString::begin(input)?.is_some() {
