@@ -14,8 +14,8 @@
 //! A value contributes the sum of its items' hashes, which does not depend on its key or expiry.
 //!
 //! With [tiering](crate::tier), either node may have a value only on its disk. Every value that may
-//! be cold is therefore a single item: a 16-bit *fingerprint* of its size and its first items, which
-//! is stored with its location. Key files store it too, so it must not change between releases.
+//! be cold is therefore a single item: a 16-bit *fingerprint* of as much as can be hashed in about a
+//! millisecond. Locations and key files store it, so it must not change between releases.
 //!
 //! These digests detect accidents, not attacks, and are unrelated to [`crate::digest`].
 

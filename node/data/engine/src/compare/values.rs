@@ -17,6 +17,9 @@ const MEMBER_NS: usize = 60;
 /// Without a common order of members, a set or hash is a single item. These limit its cost.
 const UNORDERED_MEMBERS_MAX: usize = 512;
 const UNORDERED_BYTES_MAX: usize = 1024;
+/// The limits of a fingerprint. The members share the bytes equally.
+const FINGERPRINT_MEMBERS_MAX: usize = 8192;
+const FINGERPRINT_BYTES_MAX: usize = 4 << 20;
 
 pub(super) fn list_items(value: ValueRef<'_>, window: &mut Window) {
     match value {
@@ -121,13 +124,17 @@ fn records(table: &RecordTable, window: &mut Window) {
 fn unordered<'a>(len: usize, fields: impl Iterator<Item = Field<'a>>, window: &mut Window) {
     let (mut name_digits, mut value_digits) = (None, None);
     if !window.range.has_member_order {
+        let (members_max, bytes_max) = match window.is_fingerprint {
+            true => (FINGERPRINT_MEMBERS_MAX, FINGERPRINT_BYTES_MAX / len.max(1)),
+            false => (UNORDERED_MEMBERS_MAX, UNORDERED_BYTES_MAX),
+        };
         return window.item(|window| {
-            if len > UNORDERED_MEMBERS_MAX {
+            if len > members_max {
                 return window.add_numbers(&[len as u64]);
             }
             for (name, value, expiry) in fields {
-                let name = prefix(name.bytes(&mut name_digits), UNORDERED_BYTES_MAX);
-                let value = prefix(value.bytes(&mut value_digits), UNORDERED_BYTES_MAX);
+                let name = prefix(name.bytes(&mut name_digits), bytes_max);
+                let value = prefix(value.bytes(&mut value_digits), bytes_max);
                 add_field(name, value, expiry, window);
             }
         });

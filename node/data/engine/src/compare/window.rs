@@ -17,7 +17,7 @@ const END_BYTES: usize = 512 << 10;
 
 /// The estimated time after which a fingerprint omits the remaining items. Without a member order,
 /// the estimate depends only on the content.
-const FINGERPRINT_NS: usize = 20_000;
+const FINGERPRINT_NS: usize = 1_000_000;
 
 /// Returns the fingerprint of a value, unless all its fields have expired, and the estimated time.
 pub(crate) fn fingerprint(value: ValueRef<'_>, now_ms: u64) -> (Option<u16>, usize) {
@@ -28,6 +28,7 @@ pub(crate) fn fingerprint(value: ValueRef<'_>, now_ms: u64) -> (Option<u16>, usi
         has_member_order: false,
     };
     let mut window = Window::new(&range, FINGERPRINT_NS);
+    window.is_fingerprint = true;
     values::list_items(value, &mut window);
     let len = match value {
         _ if window.stop.is_none() => 0,
@@ -46,6 +47,7 @@ pub(crate) fn fingerprint(value: ValueRef<'_>, now_ms: u64) -> (Option<u16>, usi
 /// start at any offset, even one that the value no longer has.
 pub struct Window {
     pub(super) range: Range,
+    pub(super) is_fingerprint: bool,
     left_ns: usize,
     from: Offset,
     to: Offset,
@@ -61,6 +63,7 @@ impl Window {
     pub(super) fn new(range: &Range, left_ns: usize) -> Window {
         Window {
             range: *range,
+            is_fingerprint: false,
             left_ns,
             from: (0, 0),
             to: NO_LIMIT,

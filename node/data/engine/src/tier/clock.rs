@@ -30,6 +30,7 @@ const VALUE_COST: usize = 8;
 /// Number of copied bytes, and of measured or freed elements, that cost as much as one entry.
 const BYTES_PER_COST: usize = 64;
 const ELEMENTS_PER_COST: usize = 128;
+const NS_PER_COST: usize = 20;
 
 /// Writes values to segments.
 pub trait SpillSink {
@@ -234,7 +235,9 @@ impl Turn<'_> {
         let (false, Ok(value)) = (self.is_interrupted, entry.value()) else {
             return;
         };
-        let Some(summary) = Summary::of(value, entry.encoding()) else {
+        let (fingerprint, ns) = crate::compare::fingerprint(value, 0);
+        self.charge(ns / NS_PER_COST);
+        let Some(summary) = Summary::of(value, entry.encoding(), fingerprint) else {
             return;
         };
         match sink.append(entry.key(), value, shared) {

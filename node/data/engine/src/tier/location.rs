@@ -61,10 +61,14 @@ pub struct Summary {
 }
 
 impl Summary {
-    pub(super) fn of(value: ValueRef<'_>, encoding: &str) -> Option<Summary> {
+    pub(super) fn of(
+        value: ValueRef<'_>,
+        encoding: &str,
+        fingerprint: Option<u16>,
+    ) -> Option<Summary> {
         Some(Summary {
             form: FORMS.iter().position(|it| *it == (value.ty(), encoding))? as u8,
-            fingerprint: crate::compare::fingerprint(value, 0).0?,
+            fingerprint: fingerprint?,
         })
     }
 

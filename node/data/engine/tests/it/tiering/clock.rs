@@ -171,7 +171,19 @@ fn copies_are_compared_without_reads() {
     };
     let writer = spill(&mut cold.engine);
     assert_eq!(digests(&resident), digests(&cold));
-    resident.run("SET k b");
-    assert_ne!(digests(&resident), digests(&cold));
     assert_eq!(writer.reads(), 0);
+    let numbers: String = (0..5000).map(|n| format!(" {n}")).collect();
+    for start in [
+        "SETRANGE k 1000000 ".into(),
+        format!("HSET k f {}", "x".repeat(5000)),
+        format!("SADD k{numbers} "),
+        format!("RPUSH k{numbers} "),
+    ] {
+        for (node, end) in [(&mut resident, 'a'), (&mut cold, 'b')] {
+            node.run("DEL k");
+            node.run(&format!("{start}{end}"));
+        }
+        spill(&mut cold.engine);
+        assert_ne!(digests(&resident), digests(&cold), "{start:.10}");
+    }
 }
