@@ -333,10 +333,8 @@ impl Engine {
         } else if command.spec.flags.has(Flags::DENYOOM) && call.spare_bytes() == 0 {
             // Unlike `maxmemory`, this also stops a script or transaction that has already written.
             Err(CmdError::NO_MEMORY)
-        } else if (self.has_locations() || self.tier.is_eager())
-            && let Err(error) = self.prepare_values(&command.spec, call)
-        {
-            Err(error)
+        } else if self.has_cold() || self.tier.is_eager() {
+            self.run_tiered(command, call)
         } else {
             (command.run)(self, call)
         };

@@ -149,6 +149,7 @@ fn counted(frequency: u8, now_ms: u64) -> u32 {
 /// Records an access that does not modify the key.
 #[inline]
 pub(crate) fn read(how: &Eviction, call: &mut Call<'_>, entry: &mut Entry) {
+    entry.mark_used();
     if how.rank != Some(EvictionRank::Lrm) {
         accessed(how, call, entry);
     }

@@ -2,9 +2,9 @@
 
 use super::{ColdKey, IdMap, Pin, ReadFailure, UNREADABLE};
 use crate::apply::each_effect;
-use crate::call::{Call, CmdError, Mode};
-use crate::engine::{Engine, is_live};
-use crate::spec::{CommandSpec, Flags, Key};
+use crate::call::{Call, CmdError, CmdResult, Mode};
+use crate::engine::Engine;
+use crate::spec::{Command, CommandSpec, Flags, Key};
 
 /// Returns whether a command may read the values of its keys.
 #[inline]
@@ -141,7 +141,7 @@ impl Engine {
     /// the value that the previous call has read.
     #[inline]
     pub(crate) fn require_briefly(&mut self, call: &Call<'_>, key: &[u8]) -> Result<(), CmdError> {
-        if !self.has_cold() || self.peek_value(call, key).is_ok() {
+        if !self.has_cold() || !self.is_cold(call, key) {
             return Ok(());
         }
         if let Some((db, key)) = self.tier.borrowed.replace((call.db, key.into())) {
@@ -161,37 +161,43 @@ impl Engine {
         std::mem::take(&mut self.tier.replay_reads)
     }
 
-    /// Makes the values that a command reads resident, and marks them as used.
+    fn is_cold(&self, call: &Call<'_>, key: &[u8]) -> bool {
+        self.peek_entry(call, key).is_some_and(|it| it.is_cold())
+    }
+
+    /// Runs a command with the values that it reads in memory.
     #[inline(never)]
-    pub(crate) fn prepare_values(
-        &mut self,
-        spec: &CommandSpec,
-        call: &Call<'_>,
-    ) -> Result<(), CmdError> {
+    pub(crate) fn run_tiered(&mut self, command: &Command, call: &mut Call<'_>) -> CmdResult {
+        let spec = &command.spec;
         if self.tier.is_eager() {
             each_key(spec, call.argv, |key| self.tier.touch(key));
         }
         if self.has_lost() {
             self.refuse_lost(spec, call)?;
         }
-        let mut result = Ok(());
-        if reads_values(spec, call.argv) {
-            self.tier.borrowed = None;
-            each_key(spec, call.argv, |key| {
-                let place = self.place(call, key);
-                let db = self.dbs.get_mut(usize::from(call.db));
-                let Some(entry) = db.and_then(|db| db.find_mut(place, key)) else {
-                    return;
-                };
-                entry.mark_used();
-                if spec.flags.has(Flags::WRITE) && entry.location().is_some() {
-                    self.tier.replay_reads += 1;
-                }
-                if entry.is_cold() && is_live(entry, call) && result.is_ok() {
-                    result = self.require(call.db, key);
-                }
-            });
+        if !reads_values(spec, call.argv) {
+            return (command.run)(self, call);
         }
-        result
+        // A fast read of one key fails on a cold value and can be repeated, which saves a lookup.
+        if spec.flags.has(Flags::READONLY.and(Flags::FAST))
+            && let Some(&key) = spec.only_key().and_then(|at| call.argv.get(at))
+        {
+            let (start, hits) = (call.reply.len(), self.stats.keyspace_hits);
+            let result = (command.run)(self, call);
+            if result.is_ok() || !self.is_cold(call, key) {
+                return result;
+            }
+            call.reply.truncate(start);
+            self.stats.keyspace_hits = hits;
+        }
+        self.tier.borrowed = None;
+        let mut result = Ok(());
+        each_key(spec, call.argv, |key| {
+            if result.is_ok() && self.is_cold(call, key) {
+                result = self.require(call.db, key);
+            }
+        });
+        result?;
+        (command.run)(self, call)
     }
 }

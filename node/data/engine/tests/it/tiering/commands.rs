@@ -270,3 +270,11 @@ fn an_index_fetches_its_documents_and_keeps_them() {
         assert!(node.engine.census().indexed_bytes > 0);
     }
 }
+
+#[test]
+fn a_cold_read_counts_as_one_hit() {
+    let mut node = node_with(&["HSET h f v"]);
+    spill(&mut node.engine);
+    node.script(r#"HMGET h f f => ["v" "v"]"#);
+    assert_eq!(node.engine.stats().keyspace_hits, 1);
+}
