@@ -174,6 +174,7 @@ pub(crate) struct Tier {
     /// In eager mode, the names of the keys that may have become resident.
     touched: Option<BTreeSet<Box<[u8]>>>,
     failure: Option<ReadFailure>,
+    is_memory_full: bool,
     /// See [`Engine::damage_epoch`].
     pub damage_epoch: u64,
     /// See [`Engine::take_replay_reads`].
@@ -197,6 +198,16 @@ impl Tier {
 }
 
 impl Engine {
+    /// Records whether memory is above its limit although nothing more can spill.
+    pub fn set_memory_full(&mut self, is_full: bool) {
+        self.tier.is_memory_full = is_full;
+    }
+
+    /// Returns whether derived state must not ask for more cold values, which it would keep resident.
+    pub fn is_memory_full(&self) -> bool {
+        self.tier.is_memory_full && self.has_cold()
+    }
+
     /// Sets whether keys are recorded for [`take_touched`](Self::take_touched). For tests.
     pub fn set_eager(&mut self, on: bool) {
         if on != self.tier.is_eager() {

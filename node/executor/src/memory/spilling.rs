@@ -161,6 +161,7 @@ fn review(ex: &mut Executor, used: u64) {
     core.tier.holds_writes = is_over && verdict == Some(Verdict::Progressing);
     core.tier.is_disk_full = is_over && verdict == Some(Verdict::DiskFull);
     if !core.tier.holds_writes {
+        core.engine.set_memory_full(is_over);
         core.wake(Wait::Spill);
     }
     let state = match verdict {

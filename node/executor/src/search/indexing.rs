@@ -117,7 +117,7 @@ impl Indexing {
             self.next_warning_ms = core.now.mono_ms() + WARN_MS;
             tracing::warn!(
                 "Not enough memory to complete {index}, so its queries fail. Delete keys, drop an \
-                 index, or raise the memory limit of the process"
+                 index, or raise the memory limit of the process (with tiering, 'maxmemory')"
             );
         }
     }

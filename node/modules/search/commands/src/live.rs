@@ -107,6 +107,8 @@ pub(crate) struct Live {
     overflow: Option<Overflow>,
     pub memory: MemoryGauge,
     shortage: Shortage,
+    /// Whether a cold document was postponed because of `maxmemory`, which is still exceeded.
+    awaits_room: bool,
     pub failures: Failures,
     pub field_failures: Vec<Failures>,
     /// The number of commands that have used the index.
@@ -158,6 +160,7 @@ impl Live {
             overflow: None,
             memory,
             shortage: Shortage::default(),
+            awaits_room: false,
             failures: Failures::default(),
             field_failures: Vec::new(),
             uses: 0,
@@ -335,6 +338,7 @@ impl Live {
     /// Queues the postponed documents if the host has memory again.
     fn resume(&mut self) {
         if self.lacks_memory()
+            && !self.awaits_room
             && let Some(keys) = self.shortage.take_if_fits(self.room())
         {
             keys.for_each(|key| _ = self.pending.push(&key));
@@ -544,6 +548,7 @@ impl Live {
         if self.awaits_graphs(engine, *budget_us) {
             return false;
         }
+        self.awaits_room &= engine.is_memory_full();
         self.resume();
         let fetched = self
             .cold
@@ -629,7 +634,8 @@ impl Live {
         {
             // Allow for the decoded value, and for the others that are being fetched.
             let needed = (self.cold.len() + 4) * cold.len as usize;
-            match needed <= self.room() {
+            self.awaits_room = engine.is_memory_full();
+            match needed <= self.room() && !self.awaits_room {
                 true => _ = self.cold.insert(key.clone()),
                 false => self.postpone(key, 4 * cold.len as usize),
             }

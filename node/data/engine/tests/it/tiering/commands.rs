@@ -278,3 +278,20 @@ fn a_cold_read_counts_as_one_hit() {
     node.script(r#"HMGET h f f => ["v" "v"]"#);
     assert_eq!(node.engine.stats().keyspace_hits, 1);
 }
+
+#[test]
+fn an_index_pauses_while_its_documents_do_not_fit() {
+    let mut node = node_with(&["HSET a n 1", "HSET b n 2"]);
+    let writer = spill(&mut node.engine);
+    node.engine.set_memory_full(true);
+    node.script("FT.CREATE i SCHEMA n NUMERIC => OK");
+    fetch_documents(&mut node);
+    assert!(
+        node.run("FT.SEARCH i *")
+            .contains("OOM The index is incomplete")
+    );
+    assert!(writer.reads() == 0 && !node.engine.derived_holds_write(0, None));
+    node.engine.set_memory_full(false);
+    fetch_documents(&mut node);
+    node.script("FT.SEARCH i * LIMIT 0 0 => [2]");
+}
