@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak, mpsc};
@@ -26,6 +27,9 @@ const ALIGNMENT_DEFAULT: usize = 4096;
 /// Open files may use one in this many of the process's file descriptors.
 const DESCRIPTOR_SHARE: u64 = 8;
 const OPEN_FILES_MAX: u64 = 1 << 16;
+/// No file stays open in the last quarter of the descriptors, or in this many if that is less.
+/// Listeners leave those for the log and for peers.
+const RESERVE_MAX: u64 = 512;
 
 static READERS: Pool = Pool::new(64, Duration::from_secs(5));
 /// The files that may be open, oldest first.
@@ -128,12 +132,16 @@ fn close_oldest() -> bool {
     }
 }
 
-fn keep_open(file: &Arc<DirectFile>, descriptor: Descriptor) {
+fn keep_open(file: &Arc<DirectFile>, descriptor: Descriptor, limit: u64) {
+    // The kernel assigns the lowest free number, so all lower ones are in use.
+    if descriptor.file.as_raw_fd() as u64 + (limit / 4).min(RESERVE_MAX) >= limit {
+        close_oldest();
+        return;
+    }
     let replaced = lock(&file.descriptor).replace(Arc::new(descriptor));
     if replaced.is_some() {
         return;
     }
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let mut open = lock(&OPEN);
     open.push_back(Arc::downgrade(file));
     let is_full = open.len() as u64 > (limit / DESCRIPTOR_SHARE).min(OPEN_FILES_MAX);
@@ -151,7 +159,8 @@ fn open_and_read(extent: &Extent, open: fn(&Path) -> io::Result<Descriptor>) -> 
         opened => opened?,
     };
     let bytes = descriptor.read(extent)?;
-    keep_open(&extent.file, descriptor);
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    keep_open(&extent.file, descriptor, limit);
     Ok(bytes)
 }
 
@@ -246,10 +255,18 @@ mod tests {
                     alignment: 2,
                     ..direct
                 },
+                u64::MAX,
             );
         }
         check();
         assert!(close_oldest());
+        let (other, last) = (
+            DirectFile::new(path.clone()),
+            Descriptor::buffered(&path).unwrap(),
+        );
+        let limit = last.file.as_raw_fd() as u64 + 1;
+        keep_open(&other, last, limit);
+        assert!(lock(&other.descriptor).is_none());
         check();
     }
 

@@ -22,6 +22,9 @@ const HEADROOM_DIVISOR: u64 = 64;
 /// A hand that finds little rests for this long per step of its revolution, and at least the minimum.
 const REST_MS_PER_STEP: u64 = 10;
 const REST_MS_MIN: u64 = 100;
+/// While spilling is stuck, the front hand takes single steps at this interval. Keys are in hash
+/// order, so each step is a sample of what could spill.
+const SAMPLE_INTERVAL_MS: u64 = 5;
 const CENSUS_INTERVAL_MS: u64 = 100;
 /// The revolutions after which a hand has had every chance. The first one may be partial, and the
 /// back hand needs three to age the values.
@@ -43,6 +46,7 @@ struct Hand {
     /// The steps and the yield of the current revolution.
     steps: u64,
     bytes: u64,
+    previous_steps: u64,
     rests_until_ms: u64,
 }
 
@@ -54,6 +58,7 @@ impl Hand {
             if self.bytes < env.segment_bytes / 4 {
                 self.rests_until_ms = env.now_ms + REST_MS_MIN.max(self.steps * REST_MS_PER_STEP);
             }
+            self.previous_steps = self.steps;
             (self.revolutions, self.steps, self.bytes) = (self.revolutions + 1, 0, 0);
         }
     }
@@ -77,7 +82,7 @@ enum Phase {
         verdict: Verdict,
         until: u64,
     },
-    /// Outlasts evictions, which get only just below the limit. The hands keep trying slowly.
+    /// Outlasts evictions, which get only just below the limit. The front hand keeps sampling.
     Stuck {
         verdict: Verdict,
         used_bytes: u64,
@@ -97,6 +102,10 @@ pub(crate) struct Clock {
     back_busy_until: u64,
     lazy_steps_left: u32,
     census_at_ms: u64,
+    sample_at_ms: u64,
+    /// Why the front hand skips long strings in this revolution, and why it did in the previous one.
+    skips: Option<Verdict>,
+    skipped: Option<Verdict>,
 }
 
 impl Clock {
@@ -124,6 +133,10 @@ impl Clock {
             Verdict::AtCapacity | Verdict::DiskFull if has_room => Verdict::Progressing,
             _ => verdict,
         }
+    }
+
+    pub fn forget_verdict(&mut self) {
+        self.phase = Phase::Below;
     }
 
     /// Ends the back hand's rest, because there is something new to free.
@@ -160,18 +173,19 @@ impl Clock {
             Phase::Below => sink.spiller.is_open() || (is_near && is_rested && is_behind),
             Phase::Writing { .. } => true,
             Phase::Syncing { .. } | Phase::Freeing { .. } => false,
-            Phase::Stuck { .. } => is_rested,
+            Phase::Stuck { .. } => env.now_ms >= self.sample_at_ms,
         };
         let mut has_more = false;
         if writes {
             has_more = self.move_front(engine, settings, sink);
-        } else {
+        } else if !matches!(self.phase, Phase::Stuck { .. }) {
             sink.spiller.close();
             if env.now_ms >= self.census_at_ms {
                 self.census_at_ms = env.now_ms + CENSUS_INTERVAL_MS;
                 engine.census_step(settings.limits, budget());
             }
         }
+        sink.spiller.watch(env, sink.refusal);
         let runs_short = wanted > 0 && cached < sink.spiller.pending_bytes() + env.segment_bytes;
         sink.spiller.set_urgent(used_bytes > limit || runs_short);
         if wanted > 0 && cached > 0 {
@@ -179,7 +193,7 @@ impl Clock {
         }
         has_more
             || match self.phase {
-                Phase::Syncing { .. } => sink.spiller.is_idle(),
+                Phase::Syncing { .. } => sink.spiller.is_idle() || sink.spiller.is_hung(),
                 Phase::Freeing { .. } => true,
                 Phase::Below | Phase::Writing { .. } | Phase::Stuck { .. } => false,
             }
@@ -216,9 +230,9 @@ impl Clock {
                 }
             }
             Phase::Writing { until } if self.front.revolutions >= until => Phase::Syncing {
-                verdict: Verdict::NothingCanSpill,
+                verdict: self.skipped.unwrap_or(Verdict::NothingCanSpill),
             },
-            Phase::Syncing { verdict } if spiller.is_idle() => {
+            Phase::Syncing { verdict } if spiller.is_idle() || spiller.is_hung() => {
                 self.wake_back_hand();
                 Phase::Freeing {
                     verdict,
@@ -248,10 +262,22 @@ impl Clock {
         settings: &Settings,
         sink: &mut Sink<'_>,
     ) -> bool {
-        let step = engine.spill_step(settings.limits, budget(), sink);
+        let (mut limits, is_failing) = (settings.limits, sink.spiller.is_failing());
+        if self.skips.is_some() {
+            let fitting = sink.allowance.bytes().saturating_sub(1) as usize;
+            limits.string_bytes_max = limits.string_bytes_max.min(fitting);
+        }
+        let step = engine.spill_step(limits, budget(), sink);
+        if let Some(Refusal::Obstacle(verdict)) = sink.refusal
+            && sink.allowance.bytes() > 0
+            && !is_failing
+        {
+            // Shorter values still fit.
+            (self.skips, sink.refusal) = (Some(verdict), None);
+        }
         self.front.on_step(sink.env, &step);
         if step.ends_revolution {
-            self.is_revolution_due = false;
+            (self.is_revolution_due, self.skipped) = (false, self.skips.take());
             sink.spiller.close();
         }
         if let Some(Refusal::Obstacle(verdict)) = sink.refusal {
@@ -263,7 +289,7 @@ impl Clock {
                     verdict: known,
                     allowed_bytes,
                     ..
-                } if *known != verdict => {
+                } if *known != verdict && !is_failing => {
                     (*known, *allowed_bytes) = (verdict, sink.allowance.bytes());
                 }
                 _ => {}
@@ -273,7 +299,19 @@ impl Clock {
             // Waiting for the disk must not lengthen the next rest.
             self.front.steps = self.front.steps.saturating_sub(1);
         }
-        sink.refusal.is_none()
+        let Phase::Stuck { used_bytes, .. } = self.phase else {
+            return sink.refusal.is_none();
+        };
+        self.sample_at_ms = sink.env.now_ms + SAMPLE_INTERVAL_MS;
+        let spillable = step.bytes as u64 * self.front.previous_steps.max(1);
+        let awaits_disk = sink.refusal == Some(Refusal::Busy) && !sink.spiller.is_idle();
+        if is_failing {
+            // Only a durable segment ends the failure.
+            sink.spiller.close();
+        } else if awaits_disk || spillable > used_bytes / HEADROOM_DIVISOR {
+            self.forget_verdict();
+        }
+        self.phase == Phase::Below
     }
 
     fn move_back(&mut self, env: &Env, engine: &mut Engine, wanted: u64) -> bool {

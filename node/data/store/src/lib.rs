@@ -33,6 +33,6 @@ mod writer;
 
 pub use fetch::Fetched;
 pub use scan::{Scanned, Scanner};
-pub use segment::{attachment_of, handle_of, read_payload, read_range, read_value};
+pub use segment::{attachment_of, handle_of, read_range, read_value};
 pub use stats::Stats;
 pub use store::{Mode, Settings, Store, Verdict};

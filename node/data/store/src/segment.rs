@@ -204,41 +204,23 @@ pub fn attachment_of(segment: &Handle) -> Option<&Attachment> {
     file_of(segment).ok().map(|file| &file.attachment)
 }
 
-/// Reads the encoded value of `key`, and verifies it on a disk thread.
+/// Reads the value of `key`, and verifies and decodes it on a disk thread.
 ///
 /// # Errors
 /// Fails if the read fails or the record is damaged.
-pub async fn read_payload(key: &[u8], cold: &ColdRef) -> Result<Bytes, ReadError> {
-    read_with(key, cold, |_, payload| Ok(payload)).await
-}
-
-/// Like [`read_payload`], but also decodes the value there.
-///
-/// # Errors
-/// Same as [`read_payload`].
 pub async fn read_value(
     key: &[u8],
     cold: &ColdRef,
     limits: TypeLimits,
 ) -> Result<Value, ReadError> {
-    read_with(key, cold, move |file, payload| {
-        file.decode(payload, &limits)
-    })
-    .await
-}
-
-async fn read_with<T: Send + 'static>(
-    key: &[u8],
-    cold: &ColdRef,
-    convert: impl FnOnce(&SegmentFile, Bytes) -> Result<T, ReadError> + Send + 'static,
-) -> Result<T, ReadError> {
     let file = file_of(&cold.segment)?;
     let read = file.read(cold.offset, cold.len as usize).await;
     let (key, segment, offset) = (key.to_vec(), cold.segment.clone(), cold.offset);
-    let converting = offload(file.disk(), async move {
-        Ok(file_of(&segment).and_then(|file| convert(file, file.verify(&key, offset, read)?)))
+    let decoding = offload(file.disk(), async move {
+        Ok(file_of(&segment)
+            .and_then(|file| file.decode(file.verify(&key, offset, read)?, &limits)))
     });
-    converting
+    decoding
         .await
         .map_err(|error| ReadError::Unavailable(error.to_string()))?
 }

@@ -17,6 +17,10 @@ const WRITERS_MAX: usize = 2;
 const RETRY_MS: u64 = 1000;
 /// A failure is forgotten after this time, in case nothing is written that would disprove it.
 const FAILURE_MS: u64 = 30_000;
+/// A disk that completes no write for this long counts as failing.
+const HUNG_MS: u64 = 30_000;
+/// A longer interval between steps is a pause of the process, and says nothing about the disk.
+const STEP_MS_MAX: u64 = 1000;
 
 /// Why a value was not accepted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,6 +50,10 @@ pub(crate) struct Spiller {
     /// Only the last one can be open.
     writers: Vec<Writer>,
     failed_at_ms: Option<u64>,
+    /// How long spilling has waited since the disk last completed a write.
+    waited_ms: u64,
+    watched_at_ms: u64,
+    disk_writes: u64,
 }
 
 impl Spiller {
@@ -59,6 +67,25 @@ impl Spiller {
 
     pub fn is_failing(&self) -> bool {
         self.failed_at_ms.is_some()
+    }
+
+    pub fn is_hung(&self) -> bool {
+        self.waited_ms >= HUNG_MS
+    }
+
+    /// Detects a hung disk. Its writers are kept, because new ones would only block more threads.
+    pub fn watch(&mut self, env: &Env, refusal: Option<Refusal>) {
+        let waits = refusal == Some(Refusal::Busy) || !(self.is_idle() || self.is_open());
+        let disk_writes = env.counters.disk_writes.get();
+        let elapsed_ms = env.now_ms.saturating_sub(self.watched_at_ms);
+        self.waited_ms = match waits && disk_writes == self.disk_writes {
+            true => self.waited_ms + elapsed_ms.min(STEP_MS_MAX),
+            false => 0,
+        };
+        (self.watched_at_ms, self.disk_writes) = (env.now_ms, disk_writes);
+        if self.is_hung() && self.failed_at_ms.replace(env.now_ms).is_none() {
+            tracing::warn!("Cannot move values to disk: it does not respond");
+        }
     }
 
     /// Returns the bytes that are not durable yet.
@@ -83,7 +110,7 @@ impl Spiller {
             match writer.poll(env) {
                 None => return true,
                 Some(Ok(())) => {
-                    is_durable = true;
+                    (is_durable, self.waited_ms) = (true, 0);
                     env.counters.spilled_values.add(writer.records());
                     if self.failed_at_ms.take().is_some() {
                         tracing::info!("Values can be moved to disk again");

@@ -24,6 +24,10 @@ pub struct Stats {
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
     pub fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
@@ -40,11 +44,13 @@ pub(crate) struct Counters {
     pub cleaned_bytes: Counter,
     pub read_errors: Counter,
     pub write_errors: Counter,
+    /// Shows that the disk responds. It is not reported.
+    pub disk_writes: Counter,
 }
 
 impl Counters {
     pub fn load(&self) -> Stats {
-        self.map(|it| it.0.load(Ordering::Relaxed))
+        self.map(Counter::get)
     }
 
     pub fn reset(&self) {

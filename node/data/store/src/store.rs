@@ -60,12 +60,12 @@ impl Settings {
 /// Whether spilling can bring memory below the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It may, so writers should wait. Unless the disk hangs, this always ends.
+    /// It may, so writers should wait. This always ends.
     Progressing,
     NothingCanSpill,
     /// [`Settings::capacity_bytes`] is reached.
     AtCapacity,
-    /// The disk is full, or writes fail.
+    /// The disk is full, or writes fail or hang.
     DiskFull,
 }
 
@@ -80,6 +80,7 @@ pub struct Store {
     space: Space,
     fetcher: Fetcher,
     work: Work,
+    cleans: bool,
 }
 
 /// The state that ends with the engine.
@@ -117,13 +118,15 @@ impl Store {
             space,
             fetcher,
             work: Work::default(),
+            cleans: true,
         }
     }
 
-    /// Returns a store for another engine, with the same directory, settings and counters.
+    /// Returns a store for another engine, with the same directory, settings and counters. It does
+    /// not clean, because the records of keys that are not loaded yet look like garbage.
     pub fn for_loader(&self) -> Store {
         let mut store = Store::new(self.env.dir.clone(), Arc::new(|| {}));
-        store.settings = self.settings;
+        (store.settings, store.cleans) = (self.settings, false);
         store.env.counters = self.env.counters.clone();
         store
     }
@@ -200,7 +203,7 @@ impl Store {
         }
         let mut has_more = false;
         // Draining empties the segments anyway.
-        if mode != Mode::Drain || self.work.cleaner.is_running() {
+        if (self.cleans && mode != Mode::Drain) || self.work.cleaner.is_running() {
             has_more = self.work.cleaner.step(&self.env, engine, &self.space);
         }
         if is_forced {
@@ -223,6 +226,11 @@ impl Store {
             Mode::Spill => clock.verdict(&self.env, engine, spiller, self.allowance(engine)),
             Mode::Hold | Mode::Drain => Verdict::NothingCanSpill,
         }
+    }
+
+    /// Starts another attempt to make room. A verdict assumes that writers have waited for it.
+    pub fn forget_verdict(&mut self) {
+        self.work.clock.forget_verdict();
     }
 
     /// Queues a read that caches the value, or returns `false` if one is pending. The store bounds

@@ -12,7 +12,7 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::Proto;
 
 use crate::env::block_on;
-use crate::{Fetched, Mode, Store, Verdict, attachment_of, read_payload};
+use crate::{Fetched, Mode, Store, Verdict, attachment_of, read_value};
 
 const VALUE_BYTES: u64 = 4096;
 const RESIDENT_MAX: u64 = 100;
@@ -256,8 +256,11 @@ fn a_cold_reference_outlives_its_key() {
     let mut ticket = node.store.read(key.clone());
     node.steps(1);
     assert!(ticket.try_recv().unwrap().is_ok());
-    let read = |name: &[u8]| block_on(read_payload(name, &key.cold)).unwrap();
-    assert!(read(b"1").unwrap().ends_with(value.as_bytes()));
+    let read = |name: &[u8]| block_on(read_value(name, &key.cold, node.engine.limits())).unwrap();
+    let found = read(b"1").unwrap();
+    let mut payload = Vec::new();
+    holdfast_rdb::record::encode(found.as_ref(), &mut payload);
+    assert!(payload.ends_with(value.as_bytes()));
     assert!(matches!(read(b"2"), Err(ReadError::Damaged(_))));
 
     let mut info = key.cold.segment.info();
@@ -380,4 +383,51 @@ fn a_damaged_segment_gives_up_its_good_records() {
     assert!(node.run(&["GET", "7"]).starts_with("-IOERR"));
     node.delete([7]);
     node.check();
+}
+
+#[test]
+fn a_loader_does_not_clean() {
+    let (mut node, _) = node();
+    node.store = node.store.for_loader();
+    node.set(0..200);
+    node.spill_all();
+    node.delete((0..200).step_by(2));
+    node.steps(500);
+    assert_eq!(node.store.stats().cleaned_bytes, 0);
+}
+
+#[test]
+fn strings_that_exceed_the_capacity_are_skipped() {
+    let (mut node, _) = node();
+    node.store.settings.capacity_bytes = 100 * VALUE_BYTES;
+    (0..20).for_each(|key| node.set_sized(key, 101 * VALUE_BYTES));
+    assert_eq!(node.load(20..180), Verdict::Progressing);
+    assert_eq!(node.load(180..300), Verdict::AtCapacity);
+    node.check();
+}
+
+#[test]
+fn a_hung_disk_counts_as_failing_until_it_responds() {
+    let (mut node, disk) = node();
+    disk.hold_syncs(true);
+    node.set(0..300);
+    node.until(|it| it.store.verdict(&it.engine) == Verdict::DiskFull);
+    for _ in 0..100 {
+        node.now_ms += 1000;
+        node.steps(1);
+        assert_eq!(node.store.verdict(&node.engine), Verdict::DiskFull);
+    }
+    disk.hold_syncs(false);
+    node.until(Node::fits);
+    node.check();
+}
+
+#[test]
+fn new_values_end_a_verdict_at_the_next_step() {
+    let (mut node, _) = node();
+    (0..200).for_each(|key| node.set_sized(key, 8));
+    assert_eq!(node.make_room(), Verdict::NothingCanSpill);
+    node.set(0..5);
+    node.steps(1);
+    assert_eq!(node.store.verdict(&node.engine), Verdict::Progressing);
 }

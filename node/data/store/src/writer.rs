@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use crate::env::{Env, Task};
 use crate::record;
 use crate::segment::Segment;
+use crate::stats::Counters;
 
 const PIECE_BYTES_MAX: usize = 256 << 10;
 /// No record is accepted while this many pieces' worth of bytes is unwritten.
@@ -52,11 +53,11 @@ impl Writer {
         let segment = Segment::new(Attachments::new_id());
         let (pieces, queue) = mpsc::unbounded_channel();
         let progress = Arc::<Progress>::default();
-        let (dir, waker) = (env.dir.clone(), env.waker.clone());
+        let (dir, counters, waker) = (env.dir.clone(), env.counters.clone(), env.waker.clone());
         Writer {
             task: Task::start(
                 env,
-                write(dir, segment.id(), queue, progress.clone(), waker),
+                write(dir, segment.id(), queue, progress.clone(), counters, waker),
             ),
             segment,
             len: 0,
@@ -151,6 +152,7 @@ async fn write(
     id: u128,
     mut queue: mpsc::UnboundedReceiver<Piece>,
     progress: Arc<Progress>,
+    counters: Arc<Counters>,
     waker: Waker,
 ) -> io::Result<Attachment> {
     let mut file = dir.create(id).await?;
@@ -163,6 +165,7 @@ async fn write(
                 file.set_urgent(progress.is_urgent.load(Ordering::Relaxed));
                 let part = bytes.split_to(bytes.len().min(2 * PIECE_BYTES_MAX));
                 file.append(part).await?;
+                counters.disk_writes.add(1);
             }
         }
         if piece.is_last {

@@ -105,8 +105,6 @@ pub struct Tier {
     pub(crate) exempt_bytes: u64,
     /// The records whose reads have failed recently.
     pub(crate) unreadable: BTreeSet<RecordId>,
-    /// When an unreadable value may next make this node step down.
-    pub(crate) next_step_down_ms: u64,
     prefetched: Option<Prefetched>,
     next_expiry_ms: u64,
 }
@@ -128,7 +126,7 @@ impl Tier {
         self.state
     }
 
-    /// Returns whether memory is over its limit, and spilling will make room.
+    /// Returns whether writes must wait until spilling has made room.
     #[inline]
     pub fn holds_writes(&self) -> bool {
         self.holds_writes

@@ -149,12 +149,15 @@ pub(super) fn cache_bytes_max(limit: u64) -> Option<u64> {
     (limit > 0).then(|| limit - spare.min((1 << 30) + page_tables))
 }
 
-/// Returns by how much the data and `more` bytes exceed the limit.
+/// Returns by how much the data and `more` bytes exceed the limit. Cached values do not count,
+/// because tiering frees them without losing a key.
 #[inline]
 fn excess_bytes(ex: &mut Executor, more: u64) -> u64 {
     match (data_bytes(ex).saturating_add(more)).saturating_sub(data_limit(ex)) {
         0 => 0,
-        excess => excess.saturating_sub(pinned_bytes(ex)),
+        excess => {
+            excess.saturating_sub(pinned_bytes(ex) + ex.core.engine.tier_stats().cached_bytes)
+        }
     }
 }
 

@@ -1,5 +1,8 @@
 //! `maxmemory` with tiering: decides in each turn whether the store spills or drains, and whether
 //! writes wait for it. Eviction starts only when the store cannot make room.
+//!
+//! A new limit can be far below the data. Writes then wait only above a *ceiling*, which starts at
+//! the memory in use and falls by half of what spilling frees.
 
 use super::eviction::counted_bytes;
 use crate::connection::Wait;
@@ -15,6 +18,8 @@ const ENABLED: &str = "ext-storage-enabled";
 /// At the capacity, eviction frees this fraction of it or of the memory, whichever is less. Writes
 /// would otherwise wait for one tiny segment after another.
 const EVICTION_DIVISOR: u64 = 32;
+/// The ceiling ends if a whole attempt to make room lowers it by less than this fraction.
+const DESCENT_DIVISOR: u64 = 64;
 /// Minimum interval between warnings that the storage is full.
 const WARN_MS: u64 = 60_000;
 
@@ -23,8 +28,11 @@ const WARN_MS: u64 = 60_000;
 pub(crate) struct Spilling {
     /// Whether the store has more work that needs no waiting.
     is_busy: bool,
-    /// Whether the data exceeded the limit after the last step.
+    /// Whether the data exceeded the limit and the ceiling after the last step.
     is_over: bool,
+    /// The ceiling or 0, now and when the store's current attempt began.
+    ceiling_bytes: u64,
+    earlier_ceiling_bytes: u64,
     /// How often draining has run out of memory. Decoded values can be much larger than their
     /// records, so each failure doubles the estimate.
     failed_drains: u32,
@@ -132,7 +140,11 @@ fn plan(ex: &mut Executor, used: u64) {
     }
     ex.core.tier.is_active = ex.core.tier.is_enabled || settings.mode != Mode::Hold;
     if let Some(store) = ex.core.tier.store_mut() {
-        store.settings = settings;
+        let old = std::mem::replace(&mut store.settings, settings);
+        if old.mode != Mode::Spill || settings.memory_bytes < old.memory_bytes {
+            let it = &mut ex.memory.spilling;
+            (it.ceiling_bytes, it.earlier_ceiling_bytes) = (used, used);
+        }
     }
 }
 
@@ -155,10 +167,27 @@ fn can_drain(ex: &mut Executor, used: u64) -> bool {
 /// Publishes the state, and wakes the writes that no longer have to wait.
 fn review(ex: &mut Executor, used: u64) {
     let (core, spilling) = (&mut ex.core, &mut ex.memory.spilling);
-    spilling.is_over = used > core.tier.settings.memory_bytes;
+    let is_over = used > core.tier.settings.memory_bytes;
+    if !is_over {
+        spilling.ceiling_bytes = 0;
+    }
+    if spilling.ceiling_bytes > 0
+        && let Some(store) = &mut core.tier.store
+        && store.settings.mode == Mode::Spill
+        && store.verdict(&core.engine) != Verdict::Progressing
+    {
+        // The values that were written meanwhile may be able to spill.
+        store.forget_verdict();
+        let earlier = spilling.earlier_ceiling_bytes;
+        if spilling.ceiling_bytes >= earlier - earlier / DESCENT_DIVISOR {
+            spilling.ceiling_bytes = 0;
+        }
+        (spilling.earlier_ceiling_bytes, spilling.is_busy) = (spilling.ceiling_bytes, true);
+    }
+    spilling.is_over = is_over && used > spilling.ceiling_bytes;
     spilling.is_busy &= core.tier.is_active;
-    let (verdict, is_over) = (core.tier.verdict(&core.engine), spilling.is_over);
-    core.tier.holds_writes = is_over && verdict == Some(Verdict::Progressing);
+    let verdict = core.tier.verdict(&core.engine);
+    core.tier.holds_writes = spilling.is_over && verdict == Some(Verdict::Progressing);
     core.tier.is_disk_full = is_over && verdict == Some(Verdict::DiskFull);
     if !core.tier.holds_writes {
         core.engine.set_memory_full(is_over);
@@ -195,8 +224,12 @@ pub(crate) fn step(ex: &mut Executor) {
     }
     let before = measure(ex);
     plan(ex, before);
+    let cold = ex.core.engine.tier_stats().cold_bytes;
     step_store(ex, before);
+    let freed = ex.core.engine.tier_stats().cold_bytes.saturating_sub(cold);
     let (used, limit) = (measure(ex), ex.core.tier.settings.memory_bytes);
+    let ceiling = &mut ex.memory.spilling.ceiling_bytes;
+    *ceiling -= freed.min(ceiling.saturating_sub(used)) / 2;
     if before > limit && used <= limit {
         // The store gives up unless it sees its success before the next writes undo it.
         step_store(ex, used);
@@ -213,7 +246,7 @@ fn step_store(ex: &mut Executor, used: u64) {
 
 /// Returns whether a write must wait for [`Wait::Spill`], given the earlier writes of this turn.
 pub(crate) fn holds_writes(ex: &mut Executor) -> bool {
-    let limit = ex.core.tier.settings.memory_bytes;
+    let limit = (ex.core.tier.settings.memory_bytes).max(ex.memory.spilling.ceiling_bytes);
     if !ex.core.tier.holds_writes
         && ex.core.used_memory() > limit
         && counted_bytes(ex) > limit

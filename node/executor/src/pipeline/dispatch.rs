@@ -522,7 +522,7 @@ impl Executor {
                 } else if too_long && id != ConnId::SCRIPT {
                     close_for_long_reply(&mut self.core, id);
                 } else if is_unreadable {
-                    tiering::on_unreadable(self);
+                    tiering::report_failed_read(self);
                 }
             }
             Outcome::Block(block) => {

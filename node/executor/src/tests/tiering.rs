@@ -274,6 +274,9 @@ fn an_unreadable_value_fails_its_whole_transaction() {
     assert!(node.ask("DEBUG DIGEST").starts_with("-IOERR"));
     let replies = node.ask("MULTI\nSET new 1\nAPPEND 0 x\nEXEC");
     assert!(replies.contains("-EXECABORT"), "{replies}");
+    let script = "EVAL \"redis.call('SET', 'kept', 1) redis.call('GET', '0')\" 0";
+    assert!(node.ask(script).contains("IOERR"));
+    assert_eq!(node.ask("EXISTS kept"), ":1\n");
     assert_eq!(node.ask("EXISTS new\nDEL 0"), ":0\n:1\n");
 }
 
@@ -313,4 +316,27 @@ fn a_new_index_fetches_its_documents() {
     node.ok("FT.CREATE i PREFIX 1 d SCHEMA n NUMERIC");
     assert_eq!(node.ask("FT.SEARCH i * LIMIT 0 0"), "*1\n:2\n");
     assert_eq!((node.stats().cold_keys, node.stats().sync_reads), (0, 0));
+}
+
+#[test]
+fn writers_continue_while_memory_falls_to_a_new_limit() {
+    let mut node = Node::new();
+    node.ok("CONFIG SET maxmemory 0 maxmemory-policy allkeys-random");
+    node.fill(0..12_000);
+    node.ok("CONFIG SET maxmemory 1000000");
+    node.fill(12_000..12_003);
+    assert!(node.t.ex.core.used_memory() > 1_200_000);
+    node.fill(12_003..13_000);
+    node.until(|it| it.t.ex.core.used_memory() <= 1_000_000);
+    assert_eq!(node.ask("DBSIZE"), ":13000\n");
+}
+
+#[test]
+fn reads_evict_nothing_at_the_capacity() {
+    let mut node = Node::new();
+    node.ok("CONFIG SET ext-storage-capacity 200000");
+    let keys = node.fill_up();
+    node.ok("CONFIG SET maxmemory 101000 maxmemory-policy allkeys-random");
+    node.verify(0..keys);
+    assert_eq!(node.ask("DBSIZE"), format!(":{keys}\n"));
 }
