@@ -90,6 +90,11 @@ impl ReplayCost {
         self.last_snapshot = Some(now);
     }
 
+    /// Returns whether the writes since the running snapshot began already justify the next one.
+    pub fn is_overdue(&self, load: Duration, accepted: Duration) -> bool {
+        !accepted.is_zero() && self.total - self.covering > accepted.max(load / LOAD_PER_REPLAY)
+    }
+
     /// Returns whether to request a snapshot at monotonic time `now`. `load` is the current
     /// [`load_time`], and `accepted` is a replay time that never justifies a snapshot.
     pub fn poll_snapshot(&mut self, now: Duration, load: Duration, accepted: Duration) -> bool {
@@ -120,6 +125,17 @@ mod tests {
     use super::*;
 
     const ACCEPTED: Duration = Duration::from_millis(400);
+
+    #[test]
+    fn a_snapshot_is_overdue_once_the_next_one_is_needed() {
+        let mut cost = ReplayCost::default();
+        cost.add_reads(100_000);
+        cost.on_snapshot_begun();
+        assert!(!cost.is_overdue(ACCEPTED, ACCEPTED));
+        cost.add_reads(100_000);
+        assert!(cost.is_overdue(ACCEPTED, ACCEPTED));
+        assert!(!cost.is_overdue(ACCEPTED, Duration::ZERO));
+    }
 
     /// Simulates `seconds` in ticks of 100 ms. Writes take `write_ms(tick)` in each tick, and a
     /// snapshot takes `load_ms`. Returns the number of snapshots and the final replay time.

@@ -120,7 +120,8 @@ requests! { ex:
         Some(super::step_shard_snapshot(super::of_group(ex, &group)?))
     }
     IsSnapshotUrgent(group: GroupCell) -> Option<bool> {
-        Some(crate::persistence::pressure::is_urgent(&super::of_group(ex, &group)?.core))
+        let ex = super::of_group(ex, &group)?;
+        Some(ex.snapshot.is_urgent(&ex.core))
     }
     AbortShardSnapshot(group: GroupCell) -> Option<()> {
         let ex = super::of_group(ex, &group)?;

@@ -8,7 +8,7 @@ use crate::core::Core;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::persistence;
-use crate::persistence::pressure::Pressure;
+use crate::persistence::pressure::{self, Pressure};
 use crate::persistence::rdb::save::{is_full, write_sizes};
 use holdfast_engine::repair::LOST_SEGMENT;
 use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
@@ -119,6 +119,10 @@ fn shard_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
     sink.map(|sink| &mut sink.writer)
 }
 
+fn accepted_replay(core: &Core) -> Duration {
+    Duration::from_millis(core.config.size("raft-log-max-replay") as u64)
+}
+
 fn estimated_load(core: &Core) -> Duration {
     // Values that are also in a segment are not loaded.
     let cached = core.shard.journal.cached_bytes() + core.engine.tier_stats().cached_bytes;
@@ -162,6 +166,12 @@ impl Snapshots {
         estimated_load(core) + self.cost.replay()
     }
 
+    /// Returns whether the running snapshot must be written without pauses.
+    pub(crate) fn is_urgent(&self, core: &Core) -> bool {
+        pressure::is_urgent(core)
+            || (self.cost).is_overdue(estimated_load(core), accepted_replay(core))
+    }
+
     /// Asks the log for a snapshot if its entries would take too long to replay. Called
     /// periodically.
     pub(crate) fn request_if_replay_is_slow(&mut self, core: &Core) {
@@ -170,7 +180,7 @@ impl Snapshots {
         let stats = writes.filter_map(|it| core.stats.of(it.id));
         self.cost.set_command_time(stats.map(|it| it.ns).sum());
         let now = Duration::from_millis(core.now.mono_ms());
-        let accepted = Duration::from_millis(core.config.size("raft-log-max-replay") as u64);
+        let accepted = accepted_replay(core);
         // A snapshot would slow down a slot migration, and be outdated when that ends.
         let migrates = core.shard.journal.slots().is_some_and(|slots| {
             !slots.exports().is_empty() || slots.stagings().values().any(|it| it.staged.is_none())
