@@ -11,6 +11,7 @@ use super::snapshot::SnapshotStep;
 use super::tiering::Loading;
 use crate::blocking::run_blocking;
 use holdfast_engine::Engine;
+use holdfast_engine::repair::LOST_SEGMENT;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
@@ -27,6 +28,7 @@ use holdfast_raft_log::{
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
+use holdfast_store::attachment_of;
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -428,7 +430,10 @@ impl Shard {
                 }
                 SnapshotStep::Waits => tokio::time::sleep(SETTLE_POLL).await,
                 SnapshotStep::Done(bytes, last, segments) => {
-                    file.attach(segments);
+                    if segments.iter().any(|it| it.id() == LOST_SEGMENT) {
+                        file.mark_incomplete();
+                    }
+                    file.attach(segments.iter().filter_map(attachment_of).cloned());
                     file.append(bytes.into()).await?;
                     return file.finish(last).await;
                 }

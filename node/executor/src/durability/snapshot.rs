@@ -11,10 +11,11 @@ use crate::persistence;
 use crate::persistence::pressure::{self, Pressure};
 use crate::persistence::rdb::save::{is_full, write_sizes};
 use holdfast_engine::repair::LOST_SEGMENT;
+use holdfast_engine::tier::Handle;
 use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
+use holdfast_raft_log::EntryId;
 use holdfast_raft_log::batch_sizes::varied;
-use holdfast_raft_log::{Attachment, EntryId};
 use holdfast_rdb::{ColdMode, RdbSink, RdbVersion, RdbWriter};
 use holdfast_shard::apply;
 use holdfast_shard::apply::AppliedRecord;
@@ -23,7 +24,6 @@ use holdfast_shard::fields::{
     AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_LOST, AUX_POSITION, AUX_SLOTS, ranges_to_text, to_hex,
 };
 use holdfast_shard::state::ShardState;
-use holdfast_store::attachment_of;
 use std::time::Duration;
 
 /// Maximum number of keys visited in one snapshot step.
@@ -107,7 +107,7 @@ pub enum SnapshotStep {
     /// committed.
     Waits,
     /// The final bytes of the file, the last entry that it covers, and the segments that it uses.
-    Done(Buffer, EntryId, Vec<Attachment>),
+    Done(Buffer, EntryId, Vec<Handle>),
     /// The snapshot cannot be completed, for this reason.
     Aborted(&'static str),
 }
@@ -412,8 +412,7 @@ impl Snapshots {
             sink.writer.aux(name, value.as_bytes());
         }
         sink.writer.finish();
-        let segments = sink.writer.segments().iter().filter_map(attachment_of);
-        let segments = segments.cloned().collect();
+        let segments = sink.writer.segments().to_vec();
         self.cost
             .on_snapshot_done(Duration::from_millis(core.now.mono_ms()));
         SnapshotStep::Done(
