@@ -214,10 +214,6 @@ pub(super) async fn serve(
     let began = Instant::now();
     // A snapshot must cover a new entry, on both nodes. A new primary cannot append one at once.
     let index = loop {
-        // The replica may have the only good copies.
-        if shard.read(|it| it.core.engine.has_lost()).await? {
-            return Err(io::Error::other("the primary has damaged values"));
-        }
         match shard.run(AppendMarker).await? {
             Some(index) => break index,
             None if began.elapsed() < STEP_LIMIT => sleep(POLL).await,
@@ -240,6 +236,10 @@ pub(super) async fn serve(
         send(Vec::new()).await?;
         sleep(POLL).await;
     };
+    if snapshot.is_incomplete() {
+        return Err(io::Error::other("the primary has damaged values"));
+    }
+    // The replica may have the only good copies.
     if snapshot.is_incomplete() {
         return Err(io::Error::other("the primary has damaged values"));
     }
