@@ -105,7 +105,7 @@ impl Executor {
 
     /// Handles the end of a client's input. A half-close cannot be distinguished from a full close,
     /// so the client still gets its replies, unless it is waiting for a key, for the end of a
-    /// client pause, or for a lagging quorum.
+    /// client pause, or for a lagging quorum or disk.
     ///
     /// Returns whether no replies are pending, so that the connection can be closed immediately.
     pub fn on_input_over(&mut self, id: ConnId) -> bool {
@@ -118,6 +118,12 @@ impl Executor {
         let gives_up = match &self.core.conns[id].state {
             State::Blocked(_) => true,
             State::Parked(it) if it.wait == Wait::Claim && self.core.may_block(it) => true,
+            State::Parked(it)
+                if it.wait.is_for_tiering() && self.fetches.is_overdue(&self.core, id) =>
+            {
+                self.core.note_dropped(id, "the disk is slow");
+                true
+            }
             _ => super::pause::gives_up_parked(&mut self.core, &self.aof, id),
         };
         if gives_up {

@@ -340,3 +340,17 @@ fn reads_evict_nothing_at_the_capacity() {
     node.verify(0..keys);
     assert_eq!(node.ask("DBSIZE"), format!(":{keys}\n"));
 }
+
+#[test]
+fn a_closed_client_writes_unless_it_has_timed_out() {
+    for (waited_ms, len) in [(0, ":201\n"), (1000, ":200\n")] {
+        let mut node = Node::with_cold(1);
+        node.disk.hold_reads(true);
+        let writer = node.begin("APPEND 0 x\n");
+        node.t.pass(waited_ms);
+        node.t.ex.on_input_over(writer);
+        node.disk.hold_reads(false);
+        node.until(|it| it.stats().waiting_clients == 0);
+        assert_eq!(node.ask("STRLEN 0"), len);
+    }
+}

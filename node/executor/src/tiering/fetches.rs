@@ -29,6 +29,8 @@ const AHEAD_DIVISOR: u64 = 4;
 const COMMANDS_PER_TURN: usize = 512;
 /// A command fails if its values have not arrived after this long.
 const TIMEOUT_MS: u64 = 30_000;
+/// A client that closes after waiting this long has probably timed out.
+const OVERDUE_MS: u64 = 500;
 
 /// The reads of one client.
 struct Batch {
@@ -93,6 +95,11 @@ impl Fetches {
         if let Some(waiter) = self.waiters.get_mut(&id) {
             waiter.batch = None;
         }
+    }
+
+    /// Returns whether a closing client may have given up on its command, and sent a newer value.
+    pub fn is_overdue(&self, core: &Core, id: ConnId) -> bool {
+        (self.waiters.get(&id)).is_some_and(|it| core.now.mono_ms() >= it.since_ms + OVERDUE_MS)
     }
 
     /// Forgets a command that has ended.
