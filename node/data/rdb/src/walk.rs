@@ -69,7 +69,7 @@ pub enum Found {
         expire_at_ms: Option<u64>,
         access: Option<AccessNote>,
         location: Location,
-        key_len: usize,
+        key: Vec<u8>,
         /// The length of the attributes and the key in an uncompressed standard record.
         head_len: usize,
     },
@@ -222,7 +222,7 @@ impl State {
                     expire_at_ms,
                     access,
                     location,
-                    key_len: key.len(),
+                    key,
                     head_len: attributes_len + encoded.len(),
                 }));
             }

@@ -8,20 +8,25 @@ mod backlog;
 mod key_file;
 #[cfg(all(test, not(madsim)))]
 mod tests;
+mod unreadable;
 
 pub use key_file::{KeyFile, Opener};
+pub use unreadable::Unreadable;
 
-use backlog::{Backlog, Reference};
+use backlog::{Backlog, Reference, Span};
 use bytes::Bytes;
 use holdfast_engine::TypeLimits;
-use holdfast_engine::tier::Handle;
+use holdfast_engine::tier::{Handle, ReadError};
 use holdfast_rdb::{Draft, RdbVersion, RdbWriter};
 use std::io;
 use std::sync::Arc;
 
+/// The number of omitted keys that a file lists in auxiliary fields.
+const LISTED_MAX: u64 = 10_000;
+
 /// A segment from which values are exported.
 pub trait Source: Send + Sync {
-    /// Returns fewer than `len` bytes only at the end of the file.
+    /// Returns fewer than `len` bytes only at the end of the file. `TimedOut` is not retried.
     fn read(&self, offset: u32, len: usize) -> io::Result<Bytes>;
 
     /// Reports a record that has failed its checksum.
@@ -30,7 +35,10 @@ pub trait Source: Send + Sync {
 
 impl Source for Handle {
     fn read(&self, offset: u32, len: usize) -> io::Result<Bytes> {
-        crate::read_range(self, offset, len).map_err(|error| io::Error::other(error.to_string()))
+        crate::read_range(self, offset, len).map_err(|error| match error {
+            ReadError::Damaged(why) => io::Error::other(why),
+            ReadError::Unavailable(why) => io::Error::new(io::ErrorKind::TimedOut, why),
+        })
     }
 
     fn on_damage(&self) {
@@ -48,12 +56,17 @@ pub struct Options {
     pub limits: TypeLimits,
     /// The size of the data in memory, of which references may take a small share.
     pub memory_bytes: u64,
+    /// Whether unreadable values are left out, as a last resort.
+    pub salvages: bool,
+    /// Whether errors must not contain keys.
+    pub hides_keys: bool,
 }
 
 /// Replaces the references in the drafts of a scan with their values.
 pub struct Flattener {
     options: Options,
     backlog: Backlog,
+    omitted: u64,
 }
 
 impl Flattener {
@@ -61,6 +74,7 @@ impl Flattener {
         Flattener {
             options,
             backlog: Backlog::new(options.memory_bytes),
+            omitted: 0,
         }
     }
 
@@ -80,8 +94,10 @@ impl Flattener {
     ) -> io::Result<()> {
         if let Some(gap) = draft.take_gap() {
             out(gap.before)?;
+            let keeps_keys = self.options.salvages || !self.options.hides_keys;
             for it in gap.cold {
                 let reference = Reference {
+                    key: if keeps_keys { it.key } else { Box::default() },
                     offset: it.cold.offset,
                     len: it.cold.len,
                     db: it.db,
@@ -92,16 +108,44 @@ impl Flattener {
                 self.backlog
                     .push(segment.id(), || Arc::new(segment), reference);
             }
-            while let Some(span) = self.backlog.take_span(gap.is_last) {
+            loop {
                 let mut writer = RdbWriter::fragment(self.options.version, self.options.compress);
                 writer.set_stream_limits(&self.options.limits);
-                span.write(&mut writer)?;
+                let span = self.backlog.take_span(gap.is_last);
+                if let Some(span) = &span {
+                    self.write_span(span, &mut writer)?;
+                }
+                // Without a span, this keeps a replica from timing out while references collect.
                 writer.select_db(gap.db.unwrap_or(0));
                 while writer.ready_bytes() > 0 {
                     out(writer.take_draft())?;
                 }
+                if span.is_none() {
+                    break;
+                }
+            }
+            if gap.is_last && self.omitted > 0 {
+                let count = self.omitted;
+                tracing::error!(
+                    "The saved file is INCOMPLETE: it lacks {count} unreadable keys. \
+                     'holdfast check-rdb' lists up to {LISTED_MAX} of them"
+                );
             }
         }
         out(draft)
+    }
+
+    fn write_span(&mut self, span: &Span, writer: &mut RdbWriter) -> io::Result<()> {
+        let all = span.write(writer);
+        if !self.options.salvages {
+            return unreadable::check(&all);
+        }
+        for it in all {
+            self.omitted += 1;
+            if self.omitted <= LISTED_MAX {
+                writer.aux("omitted", it.to_string().as_bytes());
+            }
+        }
+        Ok(())
     }
 }

@@ -22,8 +22,10 @@ use tokio::sync::oneshot;
 
 /// How late the ping of a primary may be before its stream counts as stopped.
 const PING_GRACE_S: i64 = 5;
-/// The memory of a short key whose value is cold.
-const COLD_KEY_BYTES: u64 = 48;
+/// The memory of a key whose value is cold, without its name.
+const COLD_KEY_BYTES: u64 = 32;
+/// The steps of a walk that sample the keys. Each visits a few.
+const SAMPLE_STEPS: u64 = 32;
 
 impl Executor {
     /// Returns what the executor knows. In a cluster or with a log, the node's ID may be empty
@@ -344,5 +346,30 @@ fn unspillable_bytes(core: &Core, tier: &TierStats, keys: u64, counted_bytes: u6
         + tier.resident_field_ttl_bytes
         + tier.resident_indexed_bytes
         + tier.resident_type_bytes;
-    counted_bytes.min(keys * COLD_KEY_BYTES + values)
+    counted_bytes.min(key_bytes(core, keys) + values)
+}
+
+/// Estimates the memory of all `keys` and, with tiering, of their entries in search indexes.
+fn key_bytes(core: &Core, keys: u64) -> u64 {
+    let (engine, mut sampled, mut bytes) = (&core.engine, 0, 0);
+    let (mut counted, mut steps) = (0, 0);
+    for db in 0..core.settings.databases {
+        // Each database gets steps in proportion to its keys.
+        counted += engine.dbsize(db) as u64;
+        let (due, mut cursor) = (
+            SAMPLE_STEPS * counted / keys.max(1),
+            Some(Default::default()),
+        );
+        for _ in std::mem::replace(&mut steps, due)..due {
+            let Some(from) = cursor else { break };
+            cursor = engine.walk_stored(db, from, &mut |key| {
+                sampled += 1u64;
+                bytes += key.len() as u64;
+                if core.tier.is_active() {
+                    bytes += engine.derived_key_bytes(db, key) as u64;
+                }
+            });
+        }
+    }
+    keys.saturating_mul(COLD_KEY_BYTES + bytes / u64::max(sampled, 1))
 }

@@ -84,7 +84,7 @@ impl Export {
     /// Encodes the cold values that have been read, and reads more. Returns whether any had arrived.
     fn step_cold(&mut self, core: &mut Core, step_us: u64) -> Result<bool, &'static str> {
         let (until_us, mut has_any) = (core.host.thread_cpu_us() + step_us, false);
-        while self.cold.step()? {
+        while self.cold.step(core)? {
             has_any = true;
             if self.stream.gathered() >= varied(STEP_BYTES, 64)
                 || core.host.thread_cpu_us() >= until_us

@@ -1,6 +1,6 @@
 //! Saves the keyspace of a durable node whose log is lost.
 //!
-//! The file may include writes that were not acknowledged.
+//! The file may include writes that were not acknowledged, and omits unreadable cold values.
 
 use super::rdb::save::{Keys, save_request};
 use super::snapshots::{abort_slower_snapshots, begin_unverified_snapshot, run_save};
@@ -42,7 +42,8 @@ fn save(ex: &mut Executor, path: &Path) -> Result<(), String> {
         host.rename_file(path, &kept).map_err(|e| e.to_string())?;
     }
     let temporary = ex.persist.temporary_rdb(&ex.core);
-    let request = save_request(&ex.core, path.to_owned(), temporary);
+    let mut request = save_request(&ex.core, path.to_owned(), temporary);
+    request.cold.salvages = true;
     let saving = begin_unverified_snapshot(ex, request, RdbVersion::V80, Keys::Own)?;
     run_save(ex, saving).map(drop)
 }

@@ -1,6 +1,7 @@
 //! Starts RDB snapshots and writes their file headers. Also aborts a slow snapshot when it holds up
 //! a more important one.
 
+use crate::account::Charge;
 use crate::executor::Executor;
 use crate::persistence::aof::LOG_END_FIELD;
 use crate::persistence::rdb::aux_fields::{
@@ -26,6 +27,11 @@ fn unverified(cause: Condition) -> String {
 }
 
 impl Executor {
+    /// Returns an empty charge for an export's memory, which must not displace data.
+    pub fn export_charge(&self) -> Charge {
+        self.core.budget.buffers.charge(0)
+    }
+
     /// Records the duration of the executor's end-of-turn background work, in microseconds of
     /// wall-clock and CPU time.
     pub fn note_own_work(&mut self, took_us: u64, cpu_us: u64) {
@@ -126,7 +132,10 @@ pub(super) fn begin_unverified_snapshot(
 ) -> Result<Saving, String> {
     ex.flush_effects();
     let (for_replicas, is_log_base) = (request.send.is_some(), request.is_log_base);
+    let salvages = request.cold.salvages;
     request.cold = flatten::Options {
+        salvages,
+        hides_keys: ex.core.config.yes("hide-user-data-from-log"),
         version,
         compress: ex.core.config.yes("rdbcompression"),
         limits: ex.core.engine.config().limits,
@@ -138,6 +147,7 @@ pub(super) fn begin_unverified_snapshot(
     let mut sink = holdfast_rdb::RdbSink::of(writer);
     sink.is_for_disk = !for_replicas;
     sink.cold = ColdMode::Export;
+    sink.names_cold = salvages;
     Ok(ex.persist.begin_saving(&mut ex.core, out, sink, keys))
 }
 

@@ -38,7 +38,7 @@ pub fn fails(cluster: &Cluster, script: &str, part: &str) {
 }
 
 /// Returns the first commands that `log find` suggests.
-fn undo_commands(output: &str) -> &str {
+pub fn undo_commands(output: &str) -> &str {
     output
         .split("\n\n")
         .find(|it| it.starts_with("    holdfast"))

@@ -3,17 +3,19 @@
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, NodeRef, wait_until};
 use crate::log_reader::{call, download, info, pin};
-use crate::point_in_time::{fails, succeeds};
+use crate::point_in_time::{fails, succeeds, undo_commands};
+use crate::rebuild::rebuild;
 use holdfast_feed::{FETCH_BYTES, Request, Which};
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const TIERED: &str = "ext-storage-enabled yes";
 const DURABLE: &str = "durability quorum";
-const SMALL: &str = "maxmemory 16mb";
+const SMALL: &str = "maxmemory 8mb";
 const KEYS: usize = 300;
-/// [`KEYS`] values of this size are more than twice of [`SMALL`].
-const LONG: usize = 120_000;
+/// [`KEYS`] values of this size exceed [`SMALL`].
+const LONG: usize = 45_000;
 
 fn server(cluster: &mut Cluster, config: &[&str]) -> NodeRef {
     let node = cluster.add_node(&[&["cluster-enabled no", "save \"\""][..], config].concat());
@@ -102,6 +104,19 @@ fn damage_segments(dir: &Path) {
     }
 }
 
+const DAMAGED: &str = "\"{t}299\" (db 0)";
+
+/// Damages the name in the record of [`DAMAGED`].
+fn damage_one_value(dir: &Path) {
+    for path in files(dir, "segment") {
+        let bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(6).position(|it| it == b"{t}299") {
+            let file = fs::File::options().write(true).open(path).unwrap();
+            file.write_all_at(b"?", at as u64).unwrap();
+        }
+    }
+}
+
 fn wait_persistence(client: &mut Client, field: &str, value: &str) {
     wait_until(field, || {
         client.info("persistence", field).as_deref() == Some(value)
@@ -160,6 +175,9 @@ fn a_damaged_value_fails_saves_and_migrate() {
     damage_segments(cluster.node_dir(node));
     client.error("SAVE");
     cluster.wait_log(node, "cannot read the cold value");
+    client.ok("CONFIG SET hide-user-data-from-log no");
+    client.error("SAVE");
+    cluster.wait_log(node, "overwrite or delete \"{t}");
     assert!(files(cluster.node_dir(node), "rdb").is_empty());
     assert!(
         client
@@ -313,8 +331,124 @@ fn a_key_file_is_served_and_exported_as_standard_rdb() {
         assert_eq!(cluster.client(copy).ask("DEBUG DIGEST"), digest, "{name}");
     }
 
-    damage_segments(cluster.node_dir(node));
-    fails(&cluster, &check, "is damaged");
-    fails(&cluster, &format!("{check} --export bad.rdb"), "is damaged");
-    assert!(!cluster.dir().join("bad.rdb").exists());
+    damage_one_value(cluster.node_dir(node));
+    fails(&cluster, &check, DAMAGED);
+    fails(&cluster, &format!("{check} --export rest.rdb"), "lacks 1 ");
+    assert!(succeeds(&cluster, "holdfast check-rdb rest.rdb").contains("306 keys read"));
+}
+
+/// Returns the digest.
+fn write_key_file(client: &mut Client) -> String {
+    fill(client, 1000);
+    spill(client);
+    client.ok("SET resident value");
+    let last = info(client).last.index;
+    pin(client, Which::Since(last));
+    client.ask("DEBUG DIGEST")
+}
+
+/// Starts a durable server whose latest snapshot is a key file. Also returns its digest.
+fn with_key_file(cluster: &mut Cluster) -> (NodeRef, Client, String) {
+    let node = server(cluster, &[TIERED, DURABLE]);
+    let mut client = cluster.client(node);
+    let digest = write_key_file(&mut client);
+    (node, client, digest)
+}
+
+#[test]
+fn a_backup_names_a_damaged_key_and_works_after_its_deletion() {
+    let mut cluster = Cluster::steady();
+    let (node, mut client, _) = with_key_file(&mut cluster);
+    damage_one_value(cluster.node_dir(node));
+    client.error("GET {t}299");
+    let id = pin(&mut client, Which::Latest).id;
+    let error = call(&mut client, Request::Fetch { id, offset: 0 }).unwrap_err();
+    assert!(error.to_string().contains(DAMAGED), "{error}");
+    client.ask("DEL {t}299");
+    let port = cluster.port(node);
+    succeeds(&cluster, &format!("holdfast backup archive --from {port}"));
+}
+
+#[test]
+fn the_rescue_saves_all_readable_keys() {
+    let mut cluster = Cluster::steady();
+    let (node, ..) = with_key_file(&mut cluster);
+    let dir = cluster.node_dir(node).to_owned();
+    damage_one_value(&dir);
+    for path in files(&dir, "snapshot") {
+        fs::remove_file(path).unwrap();
+    }
+    cluster.terminate(node);
+    cluster.wait_end(node);
+    let log = cluster.log(node);
+    assert!(log.contains("lacks 1 "), "{log}");
+    let check = format!("holdfast check-rdb {}/dump.rdb", dir.display());
+    let output = succeeds(&cluster, &check);
+    assert!(
+        output.contains("306 keys read") && output.contains("{t}299"),
+        "{output}"
+    );
+}
+
+#[test]
+fn a_flush_of_cold_values_is_undone() {
+    let mut cluster = Cluster::steady();
+    let (node, mut client, digest) = with_key_file(&mut cluster);
+    client.ok("FLUSHALL");
+    let find = format!("holdfast log find FLUSHALL --from {}", cluster.port(node));
+    succeeds(&cluster, undo_commands(&succeeds(&cluster, &find)));
+    assert_eq!(client.ask("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn a_rebuilt_shard_keeps_its_cold_values() {
+    let mut cluster = Cluster::steady();
+    let nodes = cluster.add_durable_server();
+    let node = cluster.primary();
+    let mut client = cluster.client(node);
+    client.ok(&format!("CONFIG SET {TIERED}"));
+    wait_tiering(&mut client);
+    let digest = write_key_file(&mut client);
+    nodes.into_iter().for_each(|it| cluster.kill(it));
+    let (is_done, output) = rebuild(&cluster, node, &["--accept-data-loss"]);
+    assert!(is_done, "{output}");
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    wait_until("writes", || client.run("SET resident value").is_ok());
+    assert_eq!(client.ask("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn more_data_than_memory_is_made_durable() {
+    let mut cluster = Cluster::steady();
+    let node = server(
+        &mut cluster,
+        &[TIERED, SMALL, "maxmemory-policy allkeys-lru"],
+    );
+    let mut client = cluster.client(node);
+    fill(&mut client, LONG);
+    let (digest, port) = (client.ask("DEBUG DIGEST"), cluster.port(node));
+    client.ok("SAVE");
+    cluster.stop(node);
+    succeeds(&cluster, &format!("holdfast make-durable node-{port}.conf"));
+    cluster.configure(node, DURABLE);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    wait_until("writes", || client.run("LSET {t}l 0 a").is_ok());
+    assert_eq!(client.ask("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn long_keys_count_as_memory_that_cannot_spill() {
+    let mut cluster = Cluster::steady();
+    let node = server(&mut cluster, &[TIERED, DURABLE]);
+    cluster
+        .client(node)
+        .ok(&format!("SET {} v", "k".repeat(7700)));
+    let status = format!(
+        "holdfast status --json 127.0.0.1:{} | tr -d ' '",
+        cluster.port(node)
+    );
+    let output = succeeds(&cluster, &status);
+    assert!(output.contains("\"unspillable_bytes\":77"), "{output}");
 }

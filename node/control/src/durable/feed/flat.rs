@@ -6,11 +6,14 @@
 use super::snapshots::Mask;
 use super::{Feed, Result, WAIT, try_again};
 use crate::blocking::run_blocking;
+use holdfast_engine::repair::lost_segment;
 use holdfast_engine::tier::SegmentInfo;
+use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::Charge;
 use holdfast_feed::{FETCH_BYTES, FeedError};
 use holdfast_raft_log::{SnapshotInfo, spawn};
 use holdfast_store::flatten::{KeyFile, Source};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -21,6 +24,8 @@ use tokio::time::Instant;
 pub struct Flat {
     info: SnapshotInfo,
     mask: Mask,
+    /// The segments that were known to be damaged at the start.
+    suspects: BTreeSet<u128>,
     len: OnceLock<Result<u64>>,
     cursor: Mutex<Option<Cursor>>,
 }
@@ -29,7 +34,14 @@ fn failed(error: impl Display) -> FeedError {
     FeedError::Other(format!("Cannot export the snapshot: {error}"))
 }
 
+/// References do not count towards a reader pool: once they filled it, no fetch could release them.
+async fn new_charge(feed: &Feed) -> Result<Charge> {
+    let charge = feed.shard.executor.read(Executor::export_charge).await;
+    charge.map_err(|_| failed("the node is stopping"))
+}
+
 struct Cursor {
+    charge: Charge,
     file: KeyFile,
     /// How much of the key file has been read.
     fed: u64,
@@ -51,6 +63,8 @@ impl Cursor {
                 self.start += len;
                 self.pieces.pop_front();
             }
+            self.charge
+                .resize(self.file.memory_bytes() + (self.end - self.start) as usize);
             if self.end >= until {
                 return Ok(());
             }
@@ -78,7 +92,10 @@ impl Flat {
     /// Starts to determine the length.
     pub(super) fn start(feed: Feed, info: SnapshotInfo, mask: Mask) -> Arc<Flat> {
         tracing::debug!("Flattening a key file");
+        let files = info.attachments();
+        let damaged = files.iter().filter(|it| it.is_damaged());
         let flat = Arc::new(Flat {
+            suspects: damaged.map(|it| it.meta().id).collect(),
             info,
             mask,
             len: OnceLock::new(),
@@ -101,16 +118,19 @@ impl Flat {
         let files = self.info.attachments();
         let open = move |segment: SegmentInfo| -> io::Result<Arc<dyn Source>> {
             let at = files.binary_search_by_key(&segment.id, |it| it.meta().id);
-            let at = at
-                .map_err(|_| io::Error::other("it has a damaged value that is not repaired yet"))?;
-            Ok(Arc::new(holdfast_store::handle_of(files[at].clone())))
+            let handle = at.map(|at| holdfast_store::handle_of(files[at].clone()));
+            Ok(Arc::new(handle.unwrap_or_else(|_| lost_segment())))
         };
-        KeyFile::new(self.info.len, Box::new(open))
+        let mut file = KeyFile::new(self.info.len, Box::new(open));
+        file.suspects.clone_from(&self.suspects);
+        file
     }
 
     async fn measure(self: &Arc<Self>, feed: &Feed) -> Result<u64> {
         let (mut file, mut fed, mut len) = (self.open(), 0, 0);
+        let mut charge = new_charge(feed).await?;
         while !file.is_finished() {
+            charge.resize(file.memory_bytes());
             if Arc::strong_count(self) == 1 {
                 return Err(failed("it is no longer pinned"));
             }
@@ -133,16 +153,22 @@ impl Flat {
             return Ok(Vec::new());
         }
         let (began, mut kept) = (Instant::now(), self.cursor.lock().await);
-        let usable = kept.take().filter(|it| it.start <= offset);
-        let mut cursor = usable.unwrap_or_else(|| Cursor {
-            file: self.open(),
-            fed: 0,
-            needs_input: true,
-            pieces: VecDeque::new(),
-            start: 0,
-            end: 0,
-        });
+        let mut cursor = match kept.take() {
+            Some(cursor) if cursor.start <= offset => cursor,
+            _ => Cursor {
+                charge: new_charge(feed).await?,
+                file: self.open(),
+                fed: 0,
+                needs_input: true,
+                pieces: VecDeque::new(),
+                start: 0,
+                end: 0,
+            },
+        };
         while cursor.end < offset + FETCH_BYTES && !cursor.file.is_finished() {
+            if cursor.end > offset && began.elapsed() > WAIT {
+                break;
+            }
             if cursor.end < offset && began.elapsed() > WAIT {
                 *kept = Some(cursor);
                 return Err(try_again("The snapshot is being read up to that offset"));

@@ -159,7 +159,9 @@ impl Feed {
                 }
             };
             if let Some((snapshot, content)) = found {
-                let key_file = content.clone().filter(|it| it.0.attached_bytes() > 0);
+                let key_file = content
+                    .clone()
+                    .filter(|it| it.0.attached_bytes() > 0 || it.0.is_incomplete());
                 let flat = key_file.map(|(info, mask)| Flat::start(self.clone(), info, mask));
                 let id = self.shard.readers.pin(content, flat);
                 return Ok(Snapshot { id, ..snapshot });
@@ -200,12 +202,12 @@ impl Feed {
         Ok(usable)
     }
 
-    /// Returns whether an older snapshot has a damaged segment. Only newer ones get repaired values.
+    /// Returns whether an older snapshot has damaged values. Only newer ones get repaired values.
     fn is_superseded_damage(&self, info: &SnapshotInfo) -> bool {
         self.group
             .latest_snapshot()
             .is_some_and(|it| it.path != info.path)
-            && info.attachments().iter().any(|it| it.is_damaged())
+            && (info.is_incomplete() || info.attachments().iter().any(|it| it.is_damaged()))
     }
 
     async fn describe_empty(&self) -> Result<Snapshot> {

@@ -1,9 +1,10 @@
-//! The references that an export has yet to read, in about 8 bytes each.
+//! The references that an export has yet to read, in about 8 bytes each. A key is kept only if
+//! its record may be unreadable.
 //!
 //! Above the memory limit, segments are read in rotation, so the next one has waited the longest.
 //! The order depends only on the input.
 
-use super::Source;
+use super::{Source, Unreadable};
 use crate::record;
 use holdfast_engine::AccessNote;
 use holdfast_rdb::RdbWriter;
@@ -22,11 +23,12 @@ const BYTES_MIN: u64 = if cfg!(any(test, madsim)) {
 const SPAN_BYTES: u64 = 1 << 20;
 /// A longer run of unwanted bytes is skipped with another read.
 const HOLE_BYTES: u64 = 64 << 10;
-/// The longest encoding of a reference.
-const REFERENCE_BYTES: usize = 35;
+/// The longest encoding of a reference, without its key.
+const REFERENCE_BYTES: usize = 40;
 
-#[derive(Clone, Copy)]
 pub(super) struct Reference {
+    /// Empty unless it is kept.
+    pub key: Box<[u8]>,
     pub offset: u32,
     pub len: u32,
     pub db: u32,
@@ -39,22 +41,29 @@ impl Reference {
         u64::from(self.offset) + u64::from(self.len)
     }
 
-    /// Appends LEB128 numbers: offset, length, database with three flags, and the optional fields.
+    /// Appends LEB128 numbers: offset, length, database with four flags, and the optional fields.
+    /// The key follows its length.
     fn encode(&self, out: &mut Vec<u8>) {
         let (kind, access) = match self.access {
             None => (0, None),
             Some(AccessNote::IdleSeconds(seconds)) => (2, Some(seconds)),
             Some(AccessNote::Frequency(count)) => (4, Some(u64::from(count))),
         };
-        let tag = (u64::from(self.db) << 3) | kind | u64::from(self.expire_at_ms.is_some());
+        let key_len = Some(self.key.len() as u64).filter(|it| *it > 0);
+        let tag = (u64::from(self.db) << 4)
+            | key_len.map_or(0, |_| 8)
+            | kind
+            | u64::from(self.expire_at_ms.is_some());
         let fixed = [u64::from(self.offset), u64::from(self.len), tag];
-        for mut number in fixed.into_iter().chain(self.expire_at_ms).chain(access) {
+        let optional = [self.expire_at_ms, access, key_len];
+        for mut number in fixed.into_iter().chain(optional.into_iter().flatten()) {
             while number >= 0x80 {
                 out.push(number as u8 | 0x80);
                 number >>= 7;
             }
             out.push(number as u8);
         }
+        out.extend_from_slice(&self.key);
     }
 
     /// Returns the reference at `at`, and the position of the next one.
@@ -77,17 +86,16 @@ impl Reference {
             2 => Some(AccessNote::IdleSeconds(next())),
             _ => Some(AccessNote::Frequency(next() as u8)),
         };
-        let db = (tag >> 3) as u32;
-        (
-            Reference {
-                offset,
-                len,
-                db,
-                expire_at_ms,
-                access,
-            },
-            at,
-        )
+        let key_len = if tag & 8 == 0 { 0 } else { next() as usize };
+        let reference = Reference {
+            key: bytes[at..at + key_len].into(),
+            offset,
+            len,
+            db: (tag >> 4) as u32,
+            expire_at_ms,
+            access,
+        };
+        (reference, at + key_len)
     }
 }
 
@@ -134,9 +142,9 @@ impl Backlog {
             encoded: Vec::new(),
         };
         let encoded = &mut self.lists.entry(id).or_insert_with(new).encoded;
-        let before = encoded.len();
-        if encoded.capacity() - before < REFERENCE_BYTES {
-            encoded.reserve_exact(2 * REFERENCE_BYTES + before / 8);
+        let (before, needed) = (encoded.len(), REFERENCE_BYTES + reference.key.len());
+        if encoded.capacity() - before < needed {
+            encoded.reserve_exact(2 * needed + before / 8);
         }
         reference.encode(encoded);
         self.bytes += encoded.len() - before;
@@ -192,31 +200,37 @@ pub(super) struct Span {
 }
 
 impl Span {
-    pub fn write(&self, writer: &mut RdbWriter) -> io::Result<()> {
-        let failure = |offset: u32, why: String| {
-            let id = self.id;
-            io::Error::other(format!(
-                "cannot read the cold value at offset {offset} of segment {id:032x}: {why}"
-            ))
-        };
+    /// Writes the readable values, and returns the others.
+    #[must_use]
+    pub fn write(&self, writer: &mut RdbWriter) -> Vec<Unreadable> {
         let start = self.references[0].offset;
         let len = self.references[self.references.len() - 1].end() - u64::from(start);
-        let bytes = self.source.read(start, len as usize);
-        let bytes = bytes.map_err(|error| failure(start, error.to_string()))?;
-        for it in &self.references {
-            let at = (it.offset - start) as usize;
-            let stored = bytes.get(at..at + it.len as usize);
-            let Some((key, payload)) =
-                stored.and_then(|bytes| record::parse(self.id, it.offset, bytes))
-            else {
+        let all = self.source.read(start, len as usize);
+        let mut write = |it: &Reference| {
+            let (bytes, at) = match &all {
+                Ok(bytes) => (bytes.clone(), (it.offset - start) as usize),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    return Err(error.to_string());
+                }
+                // A bad sector need not affect this record.
+                Err(_) => {
+                    let own = self.source.read(it.offset, it.len as usize);
+                    (own.map_err(|error| error.to_string())?, 0)
+                }
+            };
+            let stored = bytes.get(at..at + it.len as usize).unwrap_or_default();
+            let Some((key, payload)) = record::parse(self.id, it.offset, stored) else {
                 self.source.on_damage();
-                return Err(failure(it.offset, "the record is damaged".into()));
+                return Err(format!("segment {:032x} is damaged", self.id));
             };
             writer.note_access(it.access);
-            let written = writer.record(it.db, key, it.expire_at_ms, payload);
-            written.map_err(|why| failure(it.offset, why))?;
-        }
-        Ok(())
+            writer.record(it.db, key, it.expire_at_ms, payload)
+        };
+        let failures = self.references.iter().filter_map(|it| {
+            let why = write(it).err()?;
+            Some(Unreadable::new(it.db, &it.key, why))
+        });
+        failures.collect()
     }
 
     /// Writes only the `SELECTDB` records that [`Span::write`] would give to a new writer.

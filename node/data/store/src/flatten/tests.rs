@@ -3,7 +3,9 @@
 use super::{Flattener, KeyFile, Options, Source};
 use crate::{Store, Verdict, attachment_of};
 use holdfast_engine::tier::SegmentInfo;
-use holdfast_engine::{ApplyState, Engine, EngineConfig, Eviction, SlotFilter, SnapshotProgress};
+use holdfast_engine::{
+    ApplyState, Engine, EngineConfig, Eviction, SlotFilter, SnapshotProgress, SnapshotSink,
+};
 use holdfast_raft_log::Attachments;
 use holdfast_raft_log::disk::MemDisk;
 use holdfast_rdb::{ColdMode, DumpCodec, Event, Packer, RdbReader, RdbSink, RdbVersion, RdbWriter};
@@ -166,4 +168,19 @@ fn damage_fails_the_export() {
 
     disk.set_content(&segment.path(), vec![1; segment.meta().len as usize]);
     assert!(flatten(&engine, &key_file, 1000).is_err() && segment.is_damaged());
+}
+
+#[test]
+fn there_is_output_while_references_collect() {
+    let (engine, _) = tiered("noeviction");
+    let record = engine.cold_key(0, b"s0").unwrap().cold;
+    let mut sink = RdbSink::of(RdbWriter::fragment(RdbVersion::V80, false));
+    sink.cold = ColdMode::Export;
+    SnapshotSink::cold(&mut sink, 0, 0, b"s0", None, record);
+    let mut len = 0;
+    let written = Flattener::new(Options::default()).write(sink.writer.take_draft(), |draft| {
+        len += draft.len();
+        Ok(())
+    });
+    assert!(written.is_ok() && len > 0);
 }

@@ -8,6 +8,7 @@ use super::{KeySink, Stream};
 use crate::core::Core;
 use holdfast_engine::tier::{ColdKey, ReadError};
 use holdfast_engine::{SnapshotSink, Value};
+use holdfast_store::flatten::Unreadable;
 use std::collections::VecDeque;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
@@ -130,7 +131,7 @@ impl ColdReads {
     }
 
     /// Encodes the first value, or a piece of it. Returns `false` if it has not arrived.
-    pub fn step(&mut self) -> Result<bool, &'static str> {
+    pub fn step(&mut self, core: &Core) -> Result<bool, &'static str> {
         let Some(read) = self.reads.front_mut() else {
             return Ok(false);
         };
@@ -144,7 +145,10 @@ impl ColdReads {
             None => match read.try_recv() {
                 Ok(Ok(value)) => (value, 0),
                 Ok(Err(error)) => {
-                    tracing::warn!("Cannot migrate a cold value of slot {slot}: {error}");
+                    let hides = core.config.yes("hide-user-data-from-log");
+                    let name: &[u8] = if hides { &[] } else { &key.key };
+                    let why = Unreadable::new(key.db.into(), name, error.to_string());
+                    tracing::warn!("Cannot migrate slot {slot}: {why}");
                     return Err(UNREADABLE);
                 }
                 Err(TryRecvError::Empty) => return Ok(false),

@@ -578,8 +578,29 @@ fn is_snapshot_due(chain: &Chain, waited: Duration, every: Duration, by_volume: 
         let age = Duration::from_millis(chain.end.time_ms.abs_diff(last.mark.time_ms));
         let is_long = log_bytes > REPLAY_BYTES.max(REPLAY_FACTOR * last.object.bytes);
         let has_writes = log_bytes > 0 && chain.end.position.index > last.mark.position.index;
-        let is_short = by_volume && log_bytes < last.object.bytes / TIERED_LOG_DIVISOR;
-        let every = if is_short { TIERED_EVERY } else { every };
+        let every = match by_volume {
+            true => tiered_interval(every, log_bytes, last.object.bytes),
+            false => every,
+        };
         has_writes && (age.max(waited) >= every || is_long)
     })
+}
+
+fn tiered_interval(every: Duration, log_bytes: u64, snapshot_bytes: u64) -> Duration {
+    match log_bytes < snapshot_bytes / TIERED_LOG_DIVISOR {
+        true => TIERED_EVERY,
+        false => every,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tiered_snapshot_waits_for_enough_log() {
+        let every = Duration::from_secs(60);
+        assert_eq!(tiered_interval(every, 249, 1000), TIERED_EVERY);
+        assert_eq!(tiered_interval(every, 250, 1000), every);
+    }
 }

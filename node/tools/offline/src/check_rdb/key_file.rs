@@ -32,6 +32,8 @@ struct Flattened {
     input: File,
     file: KeyFile,
     ready: Bytes,
+    /// The number of unreadable keys, which are listed on standard error.
+    omitted: u64,
 }
 
 impl Flattened {
@@ -45,10 +47,13 @@ impl Flattened {
                 dir.join(Attachments::file_name(segment.id)),
             )))
         };
+        let mut file = KeyFile::new(input.metadata()?.len(), Box::new(open));
+        file.omitted = Some(Vec::new());
         Ok(Flattened {
-            file: KeyFile::new(input.metadata()?.len(), Box::new(open)),
+            file,
             input,
             ready: Bytes::new(),
+            omitted: 0,
         })
     }
 }
@@ -60,10 +65,29 @@ impl Read for Flattened {
                 Some(bytes) => self.ready = bytes.into(),
                 None => self.file.feed(&next_chunk(&self.input)?)?,
             }
+            for it in self.file.omitted.iter_mut().flat_map(std::mem::take) {
+                eprintln!("{it}");
+                self.omitted += 1;
+            }
         }
         let len = buf.len().min(self.ready.len());
         buf[..len].copy_from_slice(&self.ready.split_to(len));
         Ok(len)
+    }
+}
+
+/// Fails before the end of the file if any value was unreadable.
+struct Complete(Flattened);
+
+impl Read for Complete {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let len = self.0.read(buf)?;
+        match self.0.omitted {
+            count @ 1.. if self.0.file.is_finished() => Err(io::Error::other(format!(
+                "{count} keys are unreadable. Save the others with --export"
+            ))),
+            _ => Ok(len),
+        }
     }
 }
 
@@ -88,13 +112,14 @@ fn has_segments(path: &Path) -> io::Result<bool> {
 /// Opens an RDB file or a key file.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     match path.extension().is_some_and(|it| it == "snapshot") && has_segments(path)? {
-        true => Ok(Box::new(Flattened::open(path)?)),
+        true => Ok(Box::new(Complete(Flattened::open(path)?))),
         false => Ok(Box::new(File::open(path)?)),
     }
 }
 
 /// Writes a snapshot with its cold values to the new file `to`, which is removed after a failure.
-pub(super) fn export(path: &Path, to: &Path) -> io::Result<()> {
+/// Returns the number of unreadable keys that it lacks.
+pub(super) fn export(path: &Path, to: &Path) -> io::Result<u64> {
     let mut from = Flattened::open(path).map_err(|error| in_file(path, &error))?;
     let to = std::path::absolute(to)?;
     let file = File::options()
@@ -108,5 +133,5 @@ pub(super) fn export(path: &Path, to: &Path) -> io::Result<()> {
         let _ = fs::remove_file(&to);
         return Err(error);
     }
-    sync_names(to.parent().unwrap_or(&to))
+    sync_names(to.parent().unwrap_or(&to)).map(|()| from.omitted)
 }

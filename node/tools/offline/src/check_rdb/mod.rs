@@ -160,9 +160,10 @@ struct Seen {
 }
 
 fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
-    if let Some(to) = &options.export {
-        key_file::export(&options.file, to)?;
-    }
+    let omitted = match &options.export {
+        Some(to) => key_file::export(&options.file, to)?,
+        None => 0,
+    };
     let path = options.export.as_ref().unwrap_or(&options.file);
     let name = path.display();
     writeln!(out, "[offset 0] Checking RDB file {name}")?;
@@ -177,7 +178,7 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
         Err(_) => Err(None),
     };
     let at = reader.offset();
-    let code = u8::from(result.is_err());
+    let code = u8::from(result.is_err() || omitted > 0);
     if let Err(Some(error)) = &result {
         describe(error, &reader, out)?;
         seen.show(options, out)?;
@@ -188,7 +189,10 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
     )?;
     if result.is_ok() {
         let version = reader.version();
-        let verdict = if seen.unsupported > 0 {
+        let incomplete = format!("RDB is INCOMPLETE: it lacks {omitted} unreadable keys");
+        let verdict = if omitted > 0 {
+            incomplete.as_str()
+        } else if seen.unsupported > 0 {
             "RDB is intact, but its unsupported data prevents loading"
         } else if !FOREIGN.contains(&version) && version <= NEWEST {
             "\\o/ RDB looks OK! \\o/"
@@ -201,7 +205,7 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
         writeln!(out, "[offset {at}] {verdict}")?;
         seen.show(options, out)?;
     }
-    Ok(result.is_ok())
+    Ok(code == 0)
 }
 
 /// Reads the whole file. The inner error is the RDB error, or `None` if reading the file failed.
