@@ -86,7 +86,9 @@ impl Core {
         else {
             return false;
         };
-        let needed = snapshot.len + 4 * self.config.segment_bytes;
+        // Every entry may add to the data.
+        let covered = self.snapshots.current().map_or(0, |it| it.index());
+        let needed = snapshot.len + self.log.bytes_after(covered) + 4 * self.config.segment_bytes;
         matches!(file.room().await, Ok(Some(room)) if room < needed)
     }
 }

@@ -270,6 +270,10 @@ impl Snapshots {
                 let listed = listed.map_err(|what| corrupt(&path, what))?;
                 let mut attached = attachments.recover(&listed, &lengths);
                 attached.is_incomplete = header.is_incomplete;
+                let damaged = AttachmentMeta::decode_all(&header.included).unwrap_or_default();
+                for file in damaged.iter().filter_map(|it| attached.find(it.id)) {
+                    file.mark_damaged("this was found before the restart");
+                }
                 Some(snapshots.file(file, header.len, header.checksum, attached))
             };
             named = Some(header.snapshot_id.clone());
@@ -500,7 +504,7 @@ impl Snapshots {
         }
         let lacks_data = stored.lacks_data();
         if lacks_data && may_set_aside {
-            self.set_aside(&stored).await?;
+            self.set_aside().await?;
         }
         if let Some(file) = &stored.file {
             // Keep the file until the outcome is known, since this call may be cancelled.
@@ -599,6 +603,7 @@ fn encode(stored: &Stored, mut header: SnapshotHeader) -> Bytes {
         header.len = file.len;
         header.checksum = file.checksum;
         header.attachments = file.attached.encode();
+        header.included = AttachmentMeta::encode_all(file.attached.damaged());
         header.is_incomplete = file.attached.is_incomplete;
     }
     let body = header.encode_to_vec();

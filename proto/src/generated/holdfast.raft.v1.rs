@@ -250,7 +250,7 @@ pub struct SnapshotHeader {
     #[prost(bytes = "bytes", tag = "10")]
     pub attachments: ::prost::bytes::Bytes,
     /// In a transfer: those of `attachments` that precede the snapshot's own file in the stream.
-    /// In the mark of a snapshot that is set aside: the damaged attachments of its successor.
+    /// In stored metadata: those that were known to be damaged.
     #[prost(bytes = "bytes", tag = "11")]
     pub included: ::prost::bytes::Bytes,
     /// The application had lost part of its state when it wrote the snapshot.

@@ -28,8 +28,8 @@ const DECAY: Duration = Duration::from_secs(2);
 /// The number of windows over which the usual duration of a sync is averaged.
 const USUAL_WINDOWS: u32 = 8;
 /// A [`Job`] stays this many times as fast as the log. Pauses thus let the log grow by at most a
-/// third of a snapshot while that is written and sent.
-const LEAD: u64 = 6;
+/// sixth of a snapshot while that is written and sent.
+const LEAD: u64 = 12;
 
 /// The pace of one disk's background I/O. Clones share it.
 #[derive(Clone, Default)]

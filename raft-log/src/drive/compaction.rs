@@ -138,7 +138,9 @@ impl DataNode {
                 core.compaction
                     .snapshot_wanted
                     .store(false, Ordering::Relaxed);
-                let taken = wait.finish(core, snapshot(core, &self.space)).await;
+                let taken = wait
+                    .finish(core, limits.paced(), snapshot(core, &self.space))
+                    .await;
                 core.compaction.turn.release();
                 self.taken = Some(taken?);
             } else {
@@ -376,13 +378,18 @@ fn compaction_limit(core: &Core, stored: &Stored) -> Option<u64> {
 
 /// Returns the index after which the log is kept for a data voter that lags or is absent. Members
 /// rarely share attachments, so the alternative is to send it all the data.
-fn kept_for_absent(core: &Core, stored: &Stored, limits: Limits) -> Option<u64> {
-    if stored.attached_bytes() == 0 || core.log.is_full() {
+///
+/// If `stored` lacks data, that voter may have the only good copy, which a snapshot would replace.
+fn kept_for_absent(core: &Core, stored: &Stored, space: &Space) -> Option<u64> {
+    let lacks_data = stored.lacks_data();
+    if stored.attached_bytes() == 0 && !lacks_data || core.log.is_full() {
         return None;
     }
-    let bytes_max = limits
-        .bytes(ABSENT)
-        .min(stored.total_bytes() / ABSENT_DIVISOR);
+    let limit = space.limits(core, Some(stored)).bytes(ABSENT);
+    let bytes_max = match lacks_data {
+        true => limit.max(space.for_log(stored) / 2),
+        false => limit.min(stored.total_bytes() / ABSENT_DIVISOR),
+    };
     let floor = core.log.purge_point_retaining(u64::MAX, bytes_max);
     let floor = floor.max(core.log.purged().map(|id| id.index)).unwrap_or(0);
     match core.context.all_data_matched.load(Ordering::Relaxed) {
@@ -411,7 +418,7 @@ async fn compact_data_log(core: &Core, space: &Space) -> Result<(), String> {
         false => None,
     };
     let limits = space.limits(core, Some(&stored));
-    let lacked = kept_for_absent(core, &stored, limits).filter(|after| Some(*after) < limit);
+    let lacked = kept_for_absent(core, &stored, space).filter(|after| Some(*after) < limit);
     let retained = retained.into_iter().chain(lacked).min();
     core.compaction
         .is_retaining

@@ -77,16 +77,15 @@ impl Snapshots {
     }
 
     /// Sets the current snapshot aside, unless an earlier one is, which predates more of the damage.
-    pub(super) async fn set_aside(&self, successor: &Stored) -> io::Result<()> {
+    pub(super) async fn set_aside(&self) -> io::Result<()> {
         let Some(own) = self.aside().or_else(|| self.current()) else {
             return Ok(());
         };
-        let (Some(file), Some(successor)) = (&own.file, &successor.file) else {
+        let Some(file) = &own.file else {
             return Ok(());
         };
         let header = SnapshotHeader {
             is_set_aside: true,
-            included: AttachmentMeta::encode_all(successor.attached.damaged()),
             ..header_of(&own.meta)
         };
         let mark = file.path.with_extension(EXTENSION);
@@ -162,11 +161,6 @@ impl Snapshots {
         let is_lost = |id| !lengths.contains_key(&id) && shared.find(id).is_none();
         if !header.is_set_aside && listed.iter().any(|it| is_lost(it.id)) {
             return None;
-        }
-        for damaged in AttachmentMeta::decode_all(&header.included).ok()? {
-            if let Some(file) = shared.find(damaged.id) {
-                file.mark_damaged("its sender had no intact copy");
-            }
         }
         let attached = self.attachments().recover(&listed, lengths);
         let file = Some(self.file(path, len, header.checksum, attached));

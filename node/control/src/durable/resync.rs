@@ -28,8 +28,9 @@ use tracing::warn;
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout of a step whose duration does not depend on the size of the data.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
-/// Timeout for writing a snapshot.
+/// Timeout for writing a snapshot, plus its time at the rate below, for its turn and its pauses.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+const SNAPSHOT_BYTES_PER_SECOND: u64 = 4 << 20;
 /// A snapshot that lacked memory for a changing key can succeed at its second attempt.
 const SNAPSHOT_ATTEMPTS: u64 = 2;
 const CHUNK_BYTES: usize = 256 << 10;
@@ -158,7 +159,7 @@ async fn receive(
     let last = last.ok_or_else(|| io::Error::other("the primary's reply is malformed"))?;
 
     group.request_snapshot();
-    let order = within(SNAPSHOT_LIMIT, "an earlier snapshot", orders.recv()).await?;
+    let order = within(snapshot_limit(group), "an earlier snapshot", orders.recv()).await?;
     let (path, done) = order.ok_or_else(|| io::Error::other("the log has stopped"))?;
     let mut file = SnapshotWriter::create(&*shard.disk, &path).await?;
     let segments = AttachmentMeta::decode_all(&head.attachments).map_err(io::Error::other)?;
@@ -197,20 +198,26 @@ async fn receive_segment(
     copy.finish_as(meta).await
 }
 
+fn snapshot_limit(group: &Group) -> Duration {
+    let bytes = group.latest_snapshot().map_or(0, |it| it.len);
+    SNAPSHOT_LIMIT + Duration::from_secs(bytes / SNAPSHOT_BYTES_PER_SECOND)
+}
+
 /// Sends a new snapshot of this primary.
 pub(super) async fn serve(
     shard: &Shard,
     chunks: &mpsc::Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
-    let send = |chunk: Vec<u8>| async move {
-        let sent = within(SNAPSHOT_LIMIT, "the replica", chunks.send(Ok(chunk.into()))).await?;
-        sent.map_err(|_| io::Error::other("the replica has disconnected"))
-    };
     let group = shard
         .group
         .get()
         .filter(|_| shard.resync.orders().is_none());
     let group = group.ok_or_else(|| io::Error::other("the primary is loading its own data"))?;
+    let limit = snapshot_limit(group);
+    let send = |chunk: Vec<u8>| async move {
+        let sent = within(limit, "the replica", chunks.send(Ok(chunk.into()))).await?;
+        sent.map_err(|_| io::Error::other("the replica has disconnected"))
+    };
     let began = Instant::now();
     // A snapshot must cover a new entry, on both nodes. A new primary cannot append one at once.
     let index = loop {
@@ -225,7 +232,7 @@ pub(super) async fn serve(
         let may_succeed = group.snapshot_failures() < failures_max && !group.is_stopping();
         match group.latest_snapshot().filter(|it| it.last.index >= index) {
             Some(snapshot) => break snapshot,
-            None if began.elapsed() < SNAPSHOT_LIMIT && may_succeed => {}
+            None if began.elapsed() < limit && may_succeed => {}
             None => {
                 return Err(io::Error::other(
                     "the primary cannot write a snapshot (see its log)",

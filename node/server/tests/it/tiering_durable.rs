@@ -65,7 +65,10 @@ fn snapshot(cluster: &mut Cluster, node: NodeRef) {
 fn segments(cluster: &Cluster, node: NodeRef) -> Vec<PathBuf> {
     let shards = fs::read_dir(cluster.node_dir(node).join("raft")).unwrap();
     let dirs = (shards.flatten()).filter_map(|it| fs::read_dir(it.path().join("attachments")).ok());
-    dirs.flatten().flatten().map(|it| it.path()).collect()
+    let files = dirs.flatten().flatten().map(|it| it.path());
+    files
+        .filter(|it| it.extension().is_some_and(|it| it == "segment"))
+        .collect()
 }
 
 fn damage(cluster: &Cluster, node: NodeRef, key: &str) {

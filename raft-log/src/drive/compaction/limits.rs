@@ -57,6 +57,8 @@ pub struct Limits {
     pub wait: u64,
     /// What the attachments add to each multiple of the target size.
     lag: u64,
+    /// The part of `wait` for which there is spare space.
+    spare_wait: u64,
 }
 
 impl Limits {
@@ -69,12 +71,20 @@ impl Limits {
         let interval = (snapshot_bytes + attached_bytes) / AMPLIFICATION;
         let extension = spare.min(interval).min(snapshot_bytes * INTERVAL_FILES);
         let lag = ((spare - extension) / SLOW_MEMBER).min(attached_bytes / TARGET_DIVISOR);
-        let wait = (spare - extension).clamp(target / 4, target.saturating_mul(2));
+        // The spare space may not exist under a quota, so a snapshot begins within the required space.
+        let wait_max = target
+            .saturating_mul(4)
+            .saturating_sub(extension)
+            .saturating_add(target / 2);
+        let wait = (spare - extension)
+            .clamp(target, target.saturating_mul(2))
+            .min(wait_max);
         Limits {
             target,
             extension,
             wait,
             lag,
+            spare_wait: wait.min(spare - extension - lag * SLOW_MEMBER),
         }
     }
 
@@ -83,7 +93,16 @@ impl Limits {
         self.target
             .saturating_add(self.lag)
             .saturating_mul(multiple)
-            .saturating_add(self.extension)
+            .saturating_add(self.extension + self.spare_wait)
+    }
+
+    /// Returns the size of the log up to which a snapshot may pause.
+    pub fn paced(self) -> u64 {
+        let required = self
+            .target
+            .saturating_add(self.lag)
+            .saturating_mul(SLOW_MEMBER - 1);
+        required.max(self.target.saturating_add(self.extension))
     }
 }
 
@@ -133,6 +152,13 @@ impl Space {
         let weight = u128::from(snapshot_bytes.max(1));
         let share = disk * weight / (weight + u128::from(others));
         (share as u64).clamp(available / SHARE_DIVISOR_MAX, available)
+    }
+
+    /// Returns the size that the log could reach and still leave room to replace `snapshot`.
+    pub fn for_log(&self, snapshot: &Stored) -> u64 {
+        self.free_bytes
+            .saturating_add(self.log_bytes)
+            .saturating_sub(snapshot.bytes())
     }
 
     pub fn limits(&self, core: &Core, snapshot: Option<&Stored>) -> Limits {
@@ -220,6 +246,8 @@ mod tests {
         for (disk, extension) in [(100, 0), (220, 0), (240, 10), (300, 40), (9000, 40)] {
             let limits = Limits::new(1, 80, 0, disk);
             assert_eq!((limits.target, limits.extension), (10, extension));
+            assert!((10..=45).contains(&(extension + limits.wait)));
+            assert_eq!(limits.paced(), 50);
             assert!(2 * 80 + limits.bytes(SLOW_MEMBER) <= disk.max(220));
         }
     }

@@ -102,11 +102,17 @@ impl Wait {
         self.replay_limit.is_some_and(|limit| replay_bytes >= limit)
     }
 
-    /// Ends the wait and runs `write`, without pauses once a requested snapshot is overdue.
-    pub async fn finish<T>(mut self, core: &Core, write: impl Future<Output = T>) -> T {
+    /// Ends the wait and runs `write`, without pauses once a requested snapshot is overdue, or the
+    /// log exceeds `log_max`.
+    pub async fn finish<T>(
+        mut self,
+        core: &Core,
+        log_max: u64,
+        write: impl Future<Output = T>,
+    ) -> T {
         self.peers.clear();
         let mut write = std::pin::pin!(write);
-        while !self.is_overdue(false, replay_bytes(core)) {
+        while !self.is_overdue(false, replay_bytes(core)) && core.log.bytes() <= log_max {
             if let Ok(done) = tokio::time::timeout(LOG_CHECK_INTERVAL, &mut write).await {
                 return done;
             }

@@ -77,7 +77,9 @@ async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, mut witness: 
     let advice = witness.ask(core).await;
     let is_short = is_short_of_space(core, &advice, stored);
     // A transfer pays only if the snapshot is smaller than the log that it replaces.
-    if advice.log_bytes < stored.total_bytes() && !is_short && !advice.has_damage {
+    let pays = advice.log_bytes >= stored.total_bytes() || advice.has_damage;
+    // A data node that catches up from the log keeps its good copies of damaged values.
+    if !is_short && (!pays || stored.lacks_data()) {
         return;
     }
     let _hurry = is_short.then(|| core.context.disk.pacer().hurry());
