@@ -1,7 +1,7 @@
 //! Group commit: decides how long effects are batched before they become an entry of the shard's
 //! log.
 //!
-//! While an entry is in flight, the next one follows after a third of the fastest commit, plus the
+//! While an entry is in flight, the next one follows after 40 % of the fastest commit, plus the
 //! time that commits spend in queues. Entries thus overlap while they only wait for the network and
 //! the disks, and batches grow when these or the cores are saturated. An entry also waits briefly for
 //! the clients that a commit has just answered.
@@ -108,7 +108,7 @@ impl GroupCommit {
     /// Returns the interval between entries. An overdue commit counts before it ends.
     fn pace_us(&self) -> u64 {
         let pending_us = (self.timed).map_or(0, |(_, at)| self.entry_at_us.saturating_sub(at));
-        let overlap_us = self.fastest_us.unwrap_or(0) * 2 / 3;
+        let overlap_us = self.fastest_us.unwrap_or(0) * 3 / 5;
         let pace_us = self.commit_us.max(pending_us).saturating_sub(overlap_us);
         pace_us.clamp(*PACE_US.start(), *PACE_US.end())
     }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn the_interval_grows_with_queueing_within_bounds() {
         let mut group = GroupCommit::default();
-        for (took_us, pace_us) in [(3600, 1200), (4600, 2160), (90_000, 4000), (400, 1000)] {
+        for (took_us, pace_us) in [(3600, 1440), (4600, 2405), (90_000, 4000), (400, 1000)] {
             for at_us in (1..60).map(|n| n * 100_000) {
                 group.time_entry(JournalPos(at_us), at_us);
                 group.time_commit(JournalPos(at_us), at_us + took_us);
