@@ -135,7 +135,7 @@ fn copy(from: &Engine, slots: &SlotSet, to: &mut dyn Output) -> Result<(), Strin
     let mut result = Ok(());
     each_key(from, |db, name| {
         if result.is_ok() && slots.contains(key_slot(name)) {
-            let (value, expire_at_ms) = from.stored(db, name).expect("a stored key");
+            let (value, expire_at_ms) = from.resident(db, name).expect("a stored key");
             result = to.key(Key {
                 db,
                 name,
