@@ -193,7 +193,13 @@ impl Engine {
         self.tier.borrowed = None;
         let mut result = Ok(());
         each_key(spec, call.argv, |key| {
-            if result.is_ok() && self.is_cold(call, key) {
+            let Some(entry) = self.peek_entry(call, key) else {
+                return;
+            };
+            let (is_cold, is_cached) = (entry.is_cold(), entry.is_cached());
+            let is_replayed = spec.flags.has(Flags::WRITE) && (is_cold || is_cached);
+            self.tier.replay_reads += u64::from(is_replayed);
+            if result.is_ok() && is_cold {
                 result = self.require(call.db, key);
             }
         });
