@@ -60,6 +60,7 @@ async fn remaining(home: &Attachments) -> Vec<u128> {
 async fn a_file_lasts_as_long_as_its_handles() {
     let disk = MemDisk::new();
     let home = Attachments::new(Arc::new(disk.clone()), "/values".into());
+    home.disk().create_dir_all(home.dir()).await.unwrap();
     let foreign = Path::new("/values/1.segment");
     disk.set_content(foreign, vec![1]);
     disk.set_content(&home.path(9), vec![1]);
