@@ -5,10 +5,10 @@ pub mod raft_service_client {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Log replication does not use these RPCs: it sends AppendRequest and AppendReply as frames on a
     /// dedicated connection.
     #[derive(Debug, Clone)]
@@ -49,13 +49,14 @@ pub mod raft_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RaftServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -95,11 +96,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::AppendRequest>,
         ) -> std::result::Result<tonic::Response<super::AppendReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Append");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Append",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "Append"));
@@ -109,11 +117,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Vote");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Vote",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "Vote"));
@@ -126,12 +141,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/PreVote");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/PreVote",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "PreVote"));
@@ -142,12 +163,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
         ) -> std::result::Result<tonic::Response<super::SnapshotReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Snapshot");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Snapshot",
+            );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "Snapshot"));
@@ -158,18 +185,23 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::TransferRequest>,
         ) -> std::result::Result<tonic::Response<super::TransferReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/holdfast.raft.v1.RaftService/TransferLeader",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "holdfast.raft.v1.RaftService",
-                "TransferLeader",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("holdfast.raft.v1.RaftService", "TransferLeader"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Asks a member whether it would win an election if the leader stepped down now. The member polls
@@ -178,17 +210,21 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::TransferRequest>,
         ) -> std::result::Result<tonic::Response<super::TransferReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/PreTransfer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/PreTransfer",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "holdfast.raft.v1.RaftService",
-                "PreTransfer",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "PreTransfer"));
             self.inner.unary(req, path, codec).await
         }
         /// Requests membership for a node. The caller retries until the outcome is DONE.
@@ -196,11 +232,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::MemberReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Join");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Join",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "Join"));
@@ -211,11 +254,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveRequest>,
         ) -> std::result::Result<tonic::Response<super::MemberReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Leave");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Leave",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "Leave"));
@@ -226,11 +276,18 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::GreetRequest>,
         ) -> std::result::Result<tonic::Response<super::GreetReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Greet");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Greet",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "Greet"));
@@ -242,17 +299,21 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::Route>,
         ) -> std::result::Result<tonic::Response<super::Route>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/WhichStart");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/WhichStart",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "holdfast.raft.v1.RaftService",
-                "WhichStart",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "WhichStart"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams the committed values of some keys from a data node. Not supported by older versions.
@@ -263,12 +324,18 @@ pub mod raft_service_client {
             tonic::Response<tonic::codec::Streaming<super::FetchChunk>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/FetchKeys");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/FetchKeys",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "FetchKeys"));
@@ -282,12 +349,18 @@ pub mod raft_service_client {
             tonic::Response<tonic::codec::Streaming<super::FetchChunk>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/CallApp");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/CallApp",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "CallApp"));
@@ -298,36 +371,48 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::Route>,
         ) -> std::result::Result<tonic::Response<super::SnapshotAdvice>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/PlanSnapshot");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/PlanSnapshot",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "holdfast.raft.v1.RaftService",
-                "PlanSnapshot",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("holdfast.raft.v1.RaftService", "PlanSnapshot"));
             self.inner.unary(req, path, codec).await
         }
         /// Precedes a snapshot that has attachments. Not supported by release 1.0.
         pub async fn offer_attachments(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotHeader>,
-        ) -> std::result::Result<tonic::Response<super::WantedAttachments>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::WantedAttachments>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/holdfast.raft.v1.RaftService/OfferAttachments",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "holdfast.raft.v1.RaftService",
-                "OfferAttachments",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("holdfast.raft.v1.RaftService", "OfferAttachments"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -339,7 +424,7 @@ pub mod raft_service_server {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServiceServer.
@@ -401,7 +486,8 @@ pub mod raft_service_server {
         /// Server streaming response type for the FetchKeys method.
         type FetchKeysStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::FetchChunk, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Streams the committed values of some keys from a data node. Not supported by older versions.
         async fn fetch_keys(
@@ -411,7 +497,8 @@ pub mod raft_service_server {
         /// Server streaming response type for the CallApp method.
         type CallAppStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::FetchChunk, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Passes a request to a data node's application. Not supported by release 1.0.
         async fn call_app(
@@ -427,7 +514,10 @@ pub mod raft_service_server {
         async fn offer_attachments(
             &self,
             request: tonic::Request<super::SnapshotHeader>,
-        ) -> std::result::Result<tonic::Response<super::WantedAttachments>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::WantedAttachments>,
+            tonic::Status,
+        >;
     }
     /// Log replication does not use these RPCs: it sends AppendRequest and AppendReply as frames on a
     /// dedicated connection.
@@ -452,7 +542,10 @@ pub mod raft_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -507,16 +600,23 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Append" => {
                     #[allow(non_camel_case_types)]
                     struct AppendSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::AppendRequest> for AppendSvc<T> {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::AppendRequest>
+                    for AppendSvc<T> {
                         type Response = super::AppendReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AppendRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::append(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::append(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -545,16 +645,21 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Vote" => {
                     #[allow(non_camel_case_types)]
                     struct VoteSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::VoteRequest> for VoteSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::VoteRequest>
+                    for VoteSvc<T> {
                         type Response = super::VoteReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VoteRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::vote(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::vote(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -583,16 +688,21 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/PreVote" => {
                     #[allow(non_camel_case_types)]
                     struct PreVoteSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::VoteRequest> for PreVoteSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::VoteRequest>
+                    for PreVoteSvc<T> {
                         type Response = super::VoteReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VoteRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::pre_vote(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::pre_vote(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -621,18 +731,25 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Snapshot" => {
                     #[allow(non_camel_case_types)]
                     struct SnapshotSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::ClientStreamingService<super::SnapshotChunk>
-                        for SnapshotSvc<T>
-                    {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::ClientStreamingService<super::SnapshotChunk>
+                    for SnapshotSvc<T> {
                         type Response = super::SnapshotReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::SnapshotChunk>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::snapshot(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::snapshot(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -661,9 +778,15 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/TransferLeader" => {
                     #[allow(non_camel_case_types)]
                     struct TransferLeaderSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::TransferRequest> for TransferLeaderSvc<T> {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::TransferRequest>
+                    for TransferLeaderSvc<T> {
                         type Response = super::TransferReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TransferRequest>,
@@ -700,9 +823,15 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/PreTransfer" => {
                     #[allow(non_camel_case_types)]
                     struct PreTransferSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::TransferRequest> for PreTransferSvc<T> {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::TransferRequest>
+                    for PreTransferSvc<T> {
                         type Response = super::TransferReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TransferRequest>,
@@ -739,16 +868,21 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Join" => {
                     #[allow(non_camel_case_types)]
                     struct JoinSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::JoinRequest> for JoinSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::JoinRequest>
+                    for JoinSvc<T> {
                         type Response = super::MemberReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::JoinRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::join(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::join(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -777,16 +911,21 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Leave" => {
                     #[allow(non_camel_case_types)]
                     struct LeaveSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::LeaveRequest> for LeaveSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::LeaveRequest>
+                    for LeaveSvc<T> {
                         type Response = super::MemberReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::LeaveRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::leave(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::leave(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -815,16 +954,21 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Greet" => {
                     #[allow(non_camel_case_types)]
                     struct GreetSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::GreetRequest> for GreetSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::GreetRequest>
+                    for GreetSvc<T> {
                         type Response = super::GreetReply;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::GreetRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::greet(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::greet(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -853,10 +997,17 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/WhichStart" => {
                     #[allow(non_camel_case_types)]
                     struct WhichStartSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::Route> for WhichStartSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::Route>
+                    for WhichStartSvc<T> {
                         type Response = super::Route;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::Route>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Route>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
                                 <T as RaftService>::which_start(&inner, request).await
@@ -889,13 +1040,16 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/FetchKeys" => {
                     #[allow(non_camel_case_types)]
                     struct FetchKeysSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::ServerStreamingService<super::FetchRequest>
-                        for FetchKeysSvc<T>
-                    {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::ServerStreamingService<super::FetchRequest>
+                    for FetchKeysSvc<T> {
                         type Response = super::FetchChunk;
                         type ResponseStream = T::FetchKeysStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::FetchRequest>,
@@ -932,18 +1086,24 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/CallApp" => {
                     #[allow(non_camel_case_types)]
                     struct CallAppSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::ServerStreamingService<super::AppRequest> for CallAppSvc<T> {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::ServerStreamingService<super::AppRequest>
+                    for CallAppSvc<T> {
                         type Response = super::FetchChunk;
                         type ResponseStream = T::CallAppStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AppRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RaftService>::call_app(&inner, request).await };
+                            let fut = async move {
+                                <T as RaftService>::call_app(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -972,10 +1132,17 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/PlanSnapshot" => {
                     #[allow(non_camel_case_types)]
                     struct PlanSnapshotSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::Route> for PlanSnapshotSvc<T> {
+                    impl<T: RaftService> tonic::server::UnaryService<super::Route>
+                    for PlanSnapshotSvc<T> {
                         type Response = super::SnapshotAdvice;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::Route>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Route>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
                                 <T as RaftService>::plan_snapshot(&inner, request).await
@@ -1008,9 +1175,15 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/OfferAttachments" => {
                     #[allow(non_camel_case_types)]
                     struct OfferAttachmentsSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::SnapshotHeader> for OfferAttachmentsSvc<T> {
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::SnapshotHeader>
+                    for OfferAttachmentsSvc<T> {
                         type Response = super::WantedAttachments;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SnapshotHeader>,
@@ -1044,19 +1217,25 @@ pub mod raft_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }

@@ -23,7 +23,9 @@ pub mod raft_service_client {
             Self { inner }
         }
     }
-    impl<F: tonic::service::Interceptor> RaftServiceClient<tonic::transport::Channel, F> {
+    impl<
+        F: tonic::service::Interceptor,
+    > RaftServiceClient<tonic::transport::Channel, F> {
         pub fn with_interceptor(
             inner: tonic::transport::Channel,
             interceptor: F,
@@ -58,46 +60,76 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::AppendRequest>,
         ) -> Result<tonic::Response<super::AppendReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Append");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Append",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn vote(
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
         ) -> Result<tonic::Response<super::VoteReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Vote");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Vote",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn pre_vote(
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
         ) -> Result<tonic::Response<super::VoteReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/PreVote");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/PreVote",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
         ) -> Result<tonic::Response<super::SnapshotReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Snapshot");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Snapshot",
+            );
             self.inner
                 .client_streaming(request.into_streaming_request(), path, codec)
                 .await
@@ -106,9 +138,15 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::TransferRequest>,
         ) -> Result<tonic::Response<super::TransferReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
             let path = http::uri::PathAndQuery::from_static(
                 "/holdfast.raft.v1.RaftService/TransferLeader",
@@ -119,108 +157,173 @@ pub mod raft_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::TransferRequest>,
         ) -> Result<tonic::Response<super::TransferReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/PreTransfer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/PreTransfer",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
         ) -> Result<tonic::Response<super::MemberReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Join");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Join",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn leave(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveRequest>,
         ) -> Result<tonic::Response<super::MemberReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Leave");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Leave",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn greet(
             &mut self,
             request: impl tonic::IntoRequest<super::GreetRequest>,
         ) -> Result<tonic::Response<super::GreetReply>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path = http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/Greet");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/Greet",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn which_start(
             &mut self,
             request: impl tonic::IntoRequest<super::Route>,
         ) -> Result<tonic::Response<super::Route>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/WhichStart");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/WhichStart",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn fetch_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRequest>,
-        ) -> Result<tonic::Response<tonic::codec::Streaming<super::FetchChunk>>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
-            let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/FetchKeys");
+        ) -> Result<
+            tonic::Response<tonic::codec::Streaming<super::FetchChunk>>,
+            tonic::Status,
+        > {
             self.inner
-                .server_streaming(request.into_request(), path, codec)
+                .ready()
                 .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
+            let codec = ();
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/FetchKeys",
+            );
+            self.inner.server_streaming(request.into_request(), path, codec).await
         }
         pub async fn call_app(
             &mut self,
             request: impl tonic::IntoRequest<super::AppRequest>,
-        ) -> Result<tonic::Response<tonic::codec::Streaming<super::FetchChunk>>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
-            let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/CallApp");
+        ) -> Result<
+            tonic::Response<tonic::codec::Streaming<super::FetchChunk>>,
+            tonic::Status,
+        > {
             self.inner
-                .server_streaming(request.into_request(), path, codec)
+                .ready()
                 .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
+            let codec = ();
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/CallApp",
+            );
+            self.inner.server_streaming(request.into_request(), path, codec).await
         }
         pub async fn plan_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::Route>,
         ) -> Result<tonic::Response<super::SnapshotAdvice>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
-            let path =
-                http::uri::PathAndQuery::from_static("/holdfast.raft.v1.RaftService/PlanSnapshot");
+            let path = http::uri::PathAndQuery::from_static(
+                "/holdfast.raft.v1.RaftService/PlanSnapshot",
+            );
             self.inner.unary(request.into_request(), path, codec).await
         }
         pub async fn offer_attachments(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotHeader>,
         ) -> Result<tonic::Response<super::WantedAttachments>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::new(tonic::Code::Unknown, format!("Service was not ready: {e}"))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::new(
+                        tonic::Code::Unknown,
+                        format!("Service was not ready: {e}"),
+                    )
+                })?;
             let codec = ();
             let path = http::uri::PathAndQuery::from_static(
                 "/holdfast.raft.v1.RaftService/OfferAttachments",
@@ -233,11 +336,11 @@ pub mod raft_service_client {
 pub mod raft_service_server {
     #![allow(unused_imports, unused_variables, dead_code, missing_docs, unused_mut)]
     use tonic::codegen::{
-        futures::{
-            future::FutureExt,
-            stream::{self, Stream, StreamExt},
-        },
         http::uri::PathAndQuery,
+        futures::{
+            stream::{self, Stream, StreamExt},
+            future::FutureExt,
+        },
         *,
     };
     #[async_trait]
@@ -289,7 +392,9 @@ pub mod raft_service_server {
             &self,
             request: tonic::Request<super::FetchRequest>,
         ) -> Result<tonic::Response<Self::FetchKeysStream>, tonic::Status>;
-        type CallAppStream: Stream<Item = Result<super::FetchChunk, tonic::Status>> + Send + 'static;
+        type CallAppStream: Stream<Item = Result<super::FetchChunk, tonic::Status>>
+            + Send
+            + 'static;
         async fn call_app(
             &self,
             request: tonic::Request<super::AppRequest>,
@@ -313,10 +418,7 @@ pub mod raft_service_server {
             Self::from_arc(Arc::new(inner))
         }
         pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                interceptor: Ok,
-            }
+            Self { inner, interceptor: Ok }
         }
     }
     impl<T: RaftService, F> RaftServiceServer<T, F>
@@ -351,7 +453,7 @@ pub mod raft_service_server {
         }
     }
     impl<T, F> tonic::codegen::Service<(PathAndQuery, tonic::Request<BoxMessageStream>)>
-        for RaftServiceServer<T, F>
+    for RaftServiceServer<T, F>
     where
         T: RaftService,
         F: tonic::service::Interceptor,
@@ -359,7 +461,10 @@ pub mod raft_service_server {
         type Response = tonic::Response<BoxMessageStream>;
         type Error = tonic::Status;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(
@@ -375,201 +480,299 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/Append" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::AppendRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).append(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::AppendRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .append(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/Vote" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::VoteRequest>().unwrap()
-                        });
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::VoteRequest>().unwrap()
+                            });
                         let response: tonic::Response<_> = (*inner).vote(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/PreVote" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::VoteRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).pre_vote(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::VoteRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .pre_vote(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/Snapshot" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|stream| {
-                            tonic::Streaming::from_stream(
-                                stream
-                                    .map(|res| {
-                                        res.map(|msg| {
-                                            *msg.downcast::<super::SnapshotChunk>().unwrap()
+                        let request = request
+                            .map(|stream| {
+                                tonic::Streaming::from_stream(
+                                    stream
+                                        .map(|res| {
+                                            res.map(|msg| {
+                                                *msg.downcast::<super::SnapshotChunk>().unwrap()
+                                            })
                                         })
-                                    })
-                                    .boxed(),
-                            )
-                        });
-                        let response: tonic::Response<_> = (*inner).snapshot(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                                        .boxed(),
+                                )
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .snapshot(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/TransferLeader" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::TransferRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> =
-                            (*inner).transfer_leader(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first
+                                    .unwrap()
+                                    .downcast::<super::TransferRequest>()
+                                    .unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .transfer_leader(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/PreTransfer" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::TransferRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).pre_transfer(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first
+                                    .unwrap()
+                                    .downcast::<super::TransferRequest>()
+                                    .unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .pre_transfer(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/Join" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::JoinRequest>().unwrap()
-                        });
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::JoinRequest>().unwrap()
+                            });
                         let response: tonic::Response<_> = (*inner).join(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/Leave" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::LeaveRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).leave(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::LeaveRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .leave(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/Greet" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::GreetRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).greet(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::GreetRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .greet(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/WhichStart" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::Route>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).which_start(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::Route>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .which_start(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/FetchKeys" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::FetchRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).fetch_keys(request).await?;
-                        Ok(response.map(|stream| {
-                            stream
-                                .map(|res| res.map(|msg| Box::new(msg) as BoxMessage))
-                                .boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::FetchRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .fetch_keys(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|stream| {
+                                    stream
+                                        .map(|res| res.map(|msg| Box::new(msg) as BoxMessage))
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/CallApp" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::AppRequest>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).call_app(request).await?;
-                        Ok(response.map(|stream| {
-                            stream
-                                .map(|res| res.map(|msg| Box::new(msg) as BoxMessage))
-                                .boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::AppRequest>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .call_app(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|stream| {
+                                    stream
+                                        .map(|res| res.map(|msg| Box::new(msg) as BoxMessage))
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/PlanSnapshot" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::Route>().unwrap()
-                        });
-                        let response: tonic::Response<_> = (*inner).plan_snapshot(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::Route>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .plan_snapshot(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
                 "/holdfast.raft.v1.RaftService/OfferAttachments" => {
                     let inner = self.inner.clone();
                     Box::pin(async move {
-                        let request = request.map(|mut stream| {
-                            let first = stream.next().now_or_never().unwrap().unwrap();
-                            *first.unwrap().downcast::<super::SnapshotHeader>().unwrap()
-                        });
-                        let response: tonic::Response<_> =
-                            (*inner).offer_attachments(request).await?;
-                        Ok(response.map(|msg| {
-                            stream::once(async move { Ok(Box::new(msg) as BoxMessage) }).boxed()
-                        }))
+                        let request = request
+                            .map(|mut stream| {
+                                let first = stream.next().now_or_never().unwrap().unwrap();
+                                *first.unwrap().downcast::<super::SnapshotHeader>().unwrap()
+                            });
+                        let response: tonic::Response<_> = (*inner)
+                            .offer_attachments(request)
+                            .await?;
+                        Ok(
+                            response
+                                .map(|msg| {
+                                    stream::once(async move { Ok(Box::new(msg) as BoxMessage) })
+                                        .boxed()
+                                }),
+                        )
                     })
                 }
-                _ => Box::pin(async move {
-                    Err(tonic::Status::invalid_argument(format!("no path: {path}")))
-                }),
+                _ => {
+                    Box::pin(async move {
+                        Err(tonic::Status::invalid_argument(format!("no path: {path}")))
+                    })
+                }
             }
         }
     }
