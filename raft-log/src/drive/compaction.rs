@@ -22,7 +22,7 @@ use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
 use garbage::Garbage;
-use limits::{ABSENT, Limits, NEEDED, RETAINED, SLOW_MEMBER, Space, short_interval};
+use limits::{ABSENT, Limits, NEEDED, SLOW_MEMBER, Space, short_interval};
 pub use turns::Turn;
 use turns::Wait;
 use witnesses::{WitnessSpace, send_to_witnesses};
@@ -261,7 +261,7 @@ async fn retain(core: &Core, space: &Space) -> Option<u64> {
         .into_iter()
         .max_by_key(Stored::total_bytes);
     let limits = largest.map(|it| space.limits(core, Some(&it)))?;
-    core.retain(limits.target, limits.bytes(RETAINED)).await
+    core.retain(limits.target, limits.retained()).await
 }
 
 /// Makes the `App` write a snapshot, and adopts it as the current one.

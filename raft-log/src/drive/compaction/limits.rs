@@ -25,7 +25,7 @@ const INTERVAL_FILES: u64 = 2;
 const SHARE_DIVISOR_MAX: u64 = 16;
 /// Multiples of the target size up to which the log is kept: for readers, for a member that is
 /// receiving a snapshot, and for a slow member that is receiving entries.
-pub const RETAINED: u64 = 4;
+const RETAINED: u64 = 4;
 pub const NEEDED: u64 = 5;
 pub const SLOW_MEMBER: u64 = 6;
 /// The same for an absent member, if the snapshot has attachments.
@@ -94,6 +94,11 @@ impl Limits {
             .saturating_add(self.lag)
             .saturating_mul(multiple)
             .saturating_add(self.extension + self.spare_wait)
+    }
+
+    /// Returns the size up to which the log is kept for readers.
+    pub fn retained(self) -> u64 {
+        self.bytes(RETAINED) - self.spare_wait
     }
 
     /// Returns the size of the log up to which a snapshot may pause.
@@ -248,6 +253,7 @@ mod tests {
             assert_eq!((limits.target, limits.extension), (10, extension));
             assert!((10..=45).contains(&(extension + limits.wait)));
             assert_eq!(limits.paced(), 50);
+            assert_eq!(limits.retained(), 40 + extension);
             assert!(2 * 80 + limits.bytes(SLOW_MEMBER) <= disk.max(220));
         }
     }
