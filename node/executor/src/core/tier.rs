@@ -24,6 +24,8 @@ const READ_OVERHEAD_BYTES: u64 = 512;
 const PREFETCH_MS: u64 = 1000;
 /// The number of flushed keys that are freed before a blocking spill.
 const FREE_KEYS: usize = 10_000;
+/// With a full disk, replicated writes are applied until the host has only this much memory left.
+const ROOM_BYTES_MIN: u64 = 8 << 20;
 
 /// What the store needs from the host.
 pub struct TierIo {
@@ -222,6 +224,14 @@ impl Core {
         self.tier.is_enabled
             && (self.finalized.level() >= Level::SETTINGS
                 || self.shard.journal.level() >= Some(Level::SETTINGS))
+    }
+
+    /// Returns whether the log or a primary's stream must wait until values have spilled.
+    ///
+    /// A full disk is no reason while the host has memory. Space is freed only by later deletions,
+    /// and by a snapshot, which cannot begin while an entry waits.
+    pub(crate) fn awaits_spilling(&self) -> bool {
+        self.tier.holds_writes || self.tier.is_disk_full && self.host.memory_room() < ROOM_BYTES_MIN
     }
 
     /// Returns a store for an engine that is being loaded in addition to the executor's.

@@ -9,8 +9,6 @@ use tokio::sync::oneshot;
 
 /// No further entry is prefetched once the earlier ones need this much.
 const AHEAD_BYTES_MAX: u64 = 4 << 20;
-/// With a full disk, entries are applied until the host has only this much memory left.
-const ROOM_BYTES_MIN: u64 = 8 << 20;
 
 /// The cold values of one entry.
 struct Needs {
@@ -28,14 +26,6 @@ pub(crate) struct Prefetch {
     waiter: Option<oneshot::Sender<()>>,
 }
 
-/// Returns whether entries must wait until values have spilled.
-///
-/// A full disk is no reason while the host has memory. Space is freed only by later deletions, and
-/// by a snapshot, which cannot begin while an entry waits.
-fn lacks_memory(core: &Core) -> bool {
-    core.tier.holds_writes() || core.tier.is_disk_full() && core.host.memory_room() < ROOM_BYTES_MIN
-}
-
 impl Prefetch {
     /// Returns whether the first of `entries` must wait. Otherwise it must be applied in this turn.
     pub fn must_wait(&mut self, core: &mut Core, entries: &VecDeque<Committed>) -> bool {
@@ -49,7 +39,7 @@ impl Prefetch {
         if self.entries.front().map(|it| it.index) != entries.front().map(|it| it.index) {
             *self = Prefetch::default();
         }
-        if !lacks_memory(core) {
+        if !core.awaits_spilling() {
             self.look_ahead(core, entries);
         } else if self.entries.is_empty() {
             // Prefetched entries go on, because their values cannot spill until then.
@@ -85,7 +75,7 @@ impl Prefetch {
                 while keys.pop_if(has_arrived).is_some() {}
                 keys.is_empty()
             }
-            None => !lacks_memory(core),
+            None => !core.awaits_spilling(),
         });
     }
 

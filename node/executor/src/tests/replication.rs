@@ -41,7 +41,7 @@ impl RdbIn for File {
 }
 
 /// Puts the node's data at offset 100 of a replication stream. Returns the replication id.
-fn adopt_stream(t: &mut Test) -> String {
+pub(super) fn adopt_stream(t: &mut Test) -> String {
     let id = "s".repeat(40);
     let start = StreamStart {
         id: id.clone(),

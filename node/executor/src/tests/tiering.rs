@@ -4,6 +4,8 @@ use super::Test;
 use crate::connection::ConnId;
 use crate::core::host::Host;
 use crate::executor::{TierIo, TierState, TierStats};
+use crate::replication::replica::Stage;
+use crate::replication::{apply_stream, replica_of};
 use crate::settings::config_command::set_directives;
 use holdfast_raft_log::disk::MemDisk;
 use std::ops::Range;
@@ -353,4 +355,55 @@ fn a_closed_client_writes_unless_it_has_timed_out() {
         node.until(|it| it.stats().waiting_clients == 0);
         assert_eq!(node.ask("STRLEN 0"), len);
     }
+}
+
+#[test]
+fn a_later_write_follows_an_abandoned_one_that_waits_for_the_disk() {
+    let mut node = Node::with_cold(1);
+    node.disk.hold_reads(true);
+    let gone = node.begin("APPEND 0 x\n");
+    node.t.ex.on_input_over(gone);
+    let later = node.begin("SET 0 new\n");
+    node.disk.hold_reads(false);
+    assert_eq!(node.replies(later), "+OK\n");
+    assert_eq!(node.replies(gone), ":201\n");
+    assert_eq!(node.ask("GET 0"), "$3\nnew\n");
+
+    let mut node = Node::new();
+    node.disk.hold_syncs(true);
+    let writer = node.t.connect();
+    (0..1000).for_each(|n| node.t.send(writer, &format!("SET {n} {}\n", value(n))));
+    let gone = node.begin("SET k old\n");
+    assert_eq!(node.stats().waiting_clients, 2);
+    node.t.ex.on_input_over(gone);
+    let later = node.begin("DEL k\n");
+    node.disk.hold_syncs(false);
+    assert_eq!(node.replies(later), ":1\n");
+}
+
+#[test]
+fn a_replica_with_a_full_disk_applies_the_deletions_that_free_it() {
+    let mut node = Node::with_cold(300);
+    node.disk.set_capacity(Some(200_000));
+    replica_of(&mut node.t.ex, "primary".into(), 6379);
+    super::replication::adopt_stream(&mut node.t);
+    let ex = &mut node.t.ex;
+    let link = ex.upstream.last_link();
+    ex.upstream.note_link(&ex.core, link, Stage::Connected);
+    let apply = |node: &mut Node, argv: &[&str]| {
+        let mut bytes = Vec::new();
+        holdfast_resp::write::command(&mut bytes, argv);
+        node.until(|it| {
+            let at = apply_stream(&mut it.t.ex, link, &std::mem::take(&mut bytes));
+            !at.expect("the link is wanted").is_held
+        });
+        node.t.pass(1);
+    };
+    for n in 300..2000 {
+        apply(&mut node, &["SET", &n.to_string(), &value(n)]);
+    }
+    node.until(|it| it.t.ex.core.tier.is_disk_full());
+    apply(&mut node, &["FLUSHALL"]);
+    node.until(|it| it.stats().disk_bytes == 0);
+    assert_eq!(node.t.ex.core.engine.dbsize(0), 0);
 }

@@ -1,7 +1,7 @@
 //! Executes a primary's replication stream, or the commands of an append-only file.
 
 use super::StreamAt;
-use super::cold::{awaits_spilling, awaits_values};
+use super::cold::awaits_values;
 use super::failed_writes::report_failed_write;
 use super::logged_sync::{log_origin, place_in_stream};
 use super::replay_script::{
@@ -215,7 +215,7 @@ pub(crate) fn apply_stream(ex: &mut Executor, link: u64, bytes: &[u8]) -> Option
     let waits = ex.scripts.is_paused()
         || ex.is_paused_by_clients()
         || holds_all_writes(&ex.core)
-        || awaits_spilling(&ex.core)
+        || ex.core.awaits_spilling()
         || ex.core.settings.mode.is_durable() && !has_room_in_log(&ex.core);
     let result = stream.execute(bytes, |stream, data| match waits {
         true => Ok(0),

@@ -1,4 +1,4 @@
-//! Keeps a primary's stream waiting while its cold values are read, or while memory is spilled.
+//! Keeps a primary's stream waiting while its cold values are read.
 
 use super::Upstream;
 use crate::core::Core;
@@ -6,11 +6,6 @@ use crate::persistence::command_stream::Stop;
 use crate::persistence::command_stream::prefetch::prefetch_stream;
 use holdfast_engine::Mode;
 use holdfast_engine::tier::{ReadError, ReadFailure};
-
-/// Returns whether further data would exceed `maxmemory` until values have been spilled.
-pub(super) fn awaits_spilling(core: &Core) -> bool {
-    core.tier.holds_writes() || core.tier.is_disk_full()
-}
 
 /// Returns whether a command must wait for its values. `rest` is the stream after it.
 /// `has_advanced` says whether any command was executed since the stream last waited.

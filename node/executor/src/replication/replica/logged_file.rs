@@ -109,7 +109,7 @@ pub(crate) fn log_file_piece(
     if ex.upstream.link(link).is_none() {
         return Taken::End(SyncEnd::GivenUp);
     }
-    if matches!(piece, Loaded::Keys(_)) && super::cold::awaits_spilling(&ex.core) {
+    if matches!(piece, Loaded::Keys(_)) && ex.core.awaits_spilling() {
         return Taken::Later(piece);
     }
     let is_ready = log_long_keys(ex) && has_room_in_log(&ex.core);

@@ -345,7 +345,7 @@ pub(super) fn place_in_stream(ex: &mut Executor, is_asked_for: bool) -> StreamAt
         is_held: ex.scripts.is_paused()
             || ex.is_paused_by_clients()
             || holds_all_writes(&ex.core)
-            || super::cold::awaits_spilling(&ex.core)
+            || ex.core.awaits_spilling()
             || match ex.core.settings.mode.is_durable() {
                 true => !has_room_in_log(&ex.core),
                 false => ex.aof.holds_stream(&ex.core),
