@@ -522,7 +522,7 @@ impl Executor {
                 } else if too_long && id != ConnId::SCRIPT {
                     close_for_long_reply(&mut self.core, id);
                 } else if is_unreadable {
-                    tiering::report_failed_read(self);
+                    tiering::on_unreadable(self);
                 }
             }
             Outcome::Block(block) => {

@@ -9,7 +9,7 @@ mod stages;
 mod stats;
 
 pub(crate) use debug::debug_command;
-pub(crate) use failures::report_failed_read;
+pub(crate) use failures::on_unreadable;
 pub(crate) use fetches::{Fetches, can_start_fetches, finish_fetches, start_fetches};
 pub(crate) use stages::{await_room, waits_for_values};
 pub use stats::TierStats;
@@ -20,7 +20,7 @@ use crate::memory::spilling;
 
 /// Does this turn's spilling. Runs after the fetched values have been used and unpinned.
 pub(crate) fn spill(ex: &mut Executor) {
-    report_failed_read(ex);
+    failures::report_failed_read(ex);
     if ex.core.tier.is_eager && !ex.scripts.is_paused() {
         debug::spill_touched(&mut ex.core);
     }
