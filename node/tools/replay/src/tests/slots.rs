@@ -38,7 +38,7 @@ fn send(
 ) -> Option<migrated::Fingerprint> {
     let (value, expiry) = source.node.engine.resident(0, key.as_bytes())?;
     let (payload, at) = (
-        DumpCodec::default().encode(value.resident()?),
+        DumpCodec::default().encode(value),
         expiry.unwrap_or(0).to_string(),
     );
     target.apply(&[&[
