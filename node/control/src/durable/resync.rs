@@ -243,9 +243,6 @@ pub(super) async fn serve(
         send(Vec::new()).await?;
         sleep(POLL).await;
     };
-    if snapshot.is_incomplete() {
-        return Err(io::Error::other("the primary has damaged values"));
-    }
     // The replica may have the only good copies.
     if snapshot.is_incomplete() {
         return Err(io::Error::other("the primary has damaged values"));
