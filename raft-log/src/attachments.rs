@@ -66,6 +66,7 @@ struct Shared {
     /// The size of the files for which an [`Attachment`] exists.
     used_bytes: AtomicU64,
     reserved_bytes: AtomicU64,
+    resident_bytes: AtomicU64,
     damage_count: AtomicU64,
 }
 
@@ -107,6 +108,7 @@ impl Attachments {
             disk_bytes: AtomicU64::new(0),
             used_bytes: AtomicU64::new(0),
             reserved_bytes: AtomicU64::new(0),
+            resident_bytes: AtomicU64::new(0),
             damage_count: AtomicU64::new(0),
         }))
     }
@@ -168,6 +170,16 @@ impl Attachments {
             probe => probe?.room().await?,
         };
         Ok(free.map(|free| free.saturating_sub(self.0.reserved_bytes.load(Relaxed))))
+    }
+
+    /// Sets the size that a snapshot's own file may reach once no more attachments fit. 0 means that
+    /// the application adds none.
+    pub fn set_resident_bytes(&self, bytes: u64) {
+        self.0.resident_bytes.store(bytes, Relaxed);
+    }
+
+    pub(crate) fn resident_bytes(&self) -> u64 {
+        self.0.resident_bytes.load(Relaxed)
     }
 
     pub(crate) fn reserve(&self, bytes: u64) {

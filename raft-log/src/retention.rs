@@ -88,7 +88,9 @@ impl Core {
         };
         // Every entry may add to the data.
         let covered = self.snapshots.current().map_or(0, |it| it.index());
-        let needed = snapshot.len + self.log.bytes_after(covered) + 4 * self.config.segment_bytes;
+        let next = snapshot.len + self.log.bytes_after(covered);
+        let resident = self.snapshots.attachments().resident_bytes();
+        let needed = next.max(resident) + 4 * self.config.segment_bytes;
         matches!(file.room().await, Ok(Some(room)) if room < needed)
     }
 }

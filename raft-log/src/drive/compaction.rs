@@ -245,7 +245,7 @@ fn has_grown(core: &Core, current: Option<&Stored>, applied: u64, limits: Limits
     }
     let Some(current) = current else { return true };
     let purged = core.log.purged().map(|id| id.index);
-    let is_cut = compaction_limit(core, current).is_none_or(|upto| purged >= Some(upto));
+    let is_cut = compaction_limit(core, current, limits).is_none_or(|upto| purged >= Some(upto));
     let is_retaining = core.compaction.is_retaining.load(Ordering::Relaxed);
     let enough = if is_retaining { max } else { max / 2 };
     let recent = core.log.purge_point_retaining(applied, enough);
@@ -368,10 +368,10 @@ async fn purge(core: &Core, index: u64) -> Result<(), String> {
 
 /// Returns the index up to which the log may be compacted given this snapshot, or `None` if nothing
 /// more can be removed.
-fn compaction_limit(core: &Core, stored: &Stored) -> Option<u64> {
+fn compaction_limit(core: &Core, stored: &Stored, limits: Limits) -> Option<u64> {
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
     let max = short_interval(core, stored).unwrap_or(max);
-    let keep = core.config.log_bytes_keep.min(max / 2);
+    let keep = core.config.log_bytes_keep.min(max.min(limits.target) / 2);
     let upto = core.log.purge_point_retaining(stored.index(), keep)?;
     Some(upto.min(stored.index()))
 }
@@ -410,14 +410,14 @@ async fn compact_data_log(core: &Core, space: &Space) -> Result<(), String> {
         return purge(core, upto).await;
     }
     let purged = core.log.purged().map(|id| id.index);
-    let limit = compaction_limit(core, &stored);
+    let limits = space.limits(core, Some(&stored));
+    let limit = compaction_limit(core, &stored, limits);
     let retained = match limit > purged || core.snapshots.keeps_any() {
         true => retain(core, space)
             .await
             .filter(|after| Some(*after) < limit),
         false => None,
     };
-    let limits = space.limits(core, Some(&stored));
     let lacked = kept_for_absent(core, &stored, space).filter(|after| Some(*after) < limit);
     let retained = retained.into_iter().chain(lacked).min();
     core.compaction

@@ -140,6 +140,12 @@ fn plan(ex: &mut Executor, used: u64) {
     }
     ex.core.tier.is_active = ex.core.tier.is_enabled || settings.mode != Mode::Hold;
     if let Some(store) = ex.core.tier.store_mut() {
+        // On a full disk, the key file holds all that is in memory. Far below the limit, which may
+        // exceed the disk, it is enough to stay ahead of the growth.
+        store.directory().set_resident_bytes(match settings.mode {
+            Mode::Spill => settings.memory_bytes.min(used.saturating_mul(2)),
+            Mode::Hold | Mode::Drain => 0,
+        });
         let old = std::mem::replace(&mut store.settings, settings);
         if old.mode != Mode::Spill || settings.memory_bytes < old.memory_bytes {
             let it = &mut ex.memory.spilling;

@@ -52,7 +52,8 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
         ),
         StorageFull => (
             "has no disk space for cold values",
-            "Free disk space, delete keys, or replace the node. Its server log names any disk error.",
+            "Free disk space, enlarge the disk, delete keys, or replace the node. Its server log \
+             names any disk error.",
         ),
         Diverged => (
             "has data that differs from another copy",
@@ -60,7 +61,10 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
              Decide which copy is wrong (\"Copies differ\" in docs/recovery.md), and replace it: \
              holdfast node resync HOST:PORT",
         ),
-        DiskFull => ("has a full disk", "Free disk space, or replace the node."),
+        DiskFull => (
+            "has a full disk",
+            "Free disk space, enlarge the disk, or replace the node.",
+        ),
         DiskHung => (
             "has a hung disk",
             "Its writes do not complete. Check the device or volume, or replace the node.",

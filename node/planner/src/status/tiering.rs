@@ -5,7 +5,7 @@ use super::nodes::FULL_PERCENT;
 use super::{NodeStatus, Problem, percent};
 use crate::{Condition, NodeReport};
 
-const MAKE_ROOM: &str = "Add disk space, raise ext-storage-capacity, delete keys, or add a shard. The server log names \
+pub(super) const MAKE_ROOM: &str = "Add disk space, raise ext-storage-capacity, delete keys, or add a shard. The server log names \
      any disk error.";
 
 pub(super) fn problem(node: &NodeStatus, report: &NodeReport) -> Option<Problem> {

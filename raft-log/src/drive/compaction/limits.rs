@@ -33,6 +33,10 @@ pub const ABSENT: u64 = 2;
 /// A [`short_interval`] is at least this size, and the attachments' size divided by the divisor.
 const SHORT_INTERVAL_MIN: u64 = 128 << 20;
 const SHORT_INTERVAL_DIVISOR: u64 = 16;
+/// Attachments may fill the disk, so the log must then fit into the available space divided by this.
+const LOG_SHARE_DIVISOR: u64 = 4;
+/// That does not lower the target below this many segments, because only whole ones are removed.
+const TARGET_SEGMENTS_MIN: u64 = 4;
 
 /// Returns the growth of the log after which a snapshot with attachments is replaced, if that is
 /// less than the default size, which would take much of a small shard's disk. Any other configured
@@ -166,34 +170,68 @@ impl Space {
             .saturating_sub(snapshot.bytes())
     }
 
+    /// Returns the size of this node's files plus the free space.
+    fn available(&self) -> u64 {
+        let own = self.log_bytes + self.snapshots_bytes + self.attachments_bytes;
+        self.free_bytes.saturating_add(own)
+    }
+
     pub fn limits(&self, core: &Core, snapshot: Option<&Stored>) -> Limits {
-        let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
+        let mut max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
+        let resident = core.snapshots.attachments().resident_bytes();
+        let is_measured = self.free_bytes > 0 || core.log.is_full();
+        if resident > 0 && is_measured {
+            let fitting = self.available() / LOG_SHARE_DIVISOR / SLOW_MEMBER;
+            max = max.min(fitting.max(TARGET_SEGMENTS_MIN * core.config.segment_bytes));
+        }
         let bytes = snapshot.map_or(0, Stored::bytes);
         let attached = snapshot.map_or(0, Stored::attached_bytes);
         let space = self
             .share(bytes + attached)
-            .saturating_sub(self.attachments_bytes);
+            .saturating_sub(self.attachments_bytes + 2 * resident.saturating_sub(bytes));
         Limits::new(max, bytes, attached, space)
     }
 
-    /// Returns the free space that attachments must leave, so that the log can reach its target size
-    /// and then be compacted. The log and the data keep growing until the snapshot is complete.
+    /// Returns the free space that attachments must leave, so that the log can reach its limit and
+    /// then be compacted. The log and the data keep growing until the snapshot is complete.
     pub fn reserve(&self, core: &Core) -> u64 {
         let current = core.snapshots.current();
         let target = self.limits(core, current.as_ref()).target;
-        // On a disk that is too small for the target size, attachments still get a share.
-        let own = self.log_bytes + self.snapshots_bytes + self.attachments_bytes;
-        let log_max = self.free_bytes.saturating_add(own) / 2;
-        let log = target.saturating_add(target / 2).min(log_max);
-        let log = log.saturating_sub(self.log_bytes);
         let file = current.as_ref().map_or(0, Stored::bytes);
-        log.saturating_add(file + file / 2 + 2 * core.config.segment_bytes)
+        let resident = core.snapshots.attachments().resident_bytes();
+        self.reserve_for(target, file, resident) + 2 * core.config.segment_bytes
+    }
+
+    fn reserve_for(&self, target: u64, file: u64, resident: u64) -> u64 {
+        // On a disk that is too small for the target size, attachments still get a share.
+        let log = target
+            .saturating_mul(SLOW_MEMBER)
+            .min(self.available() / LOG_SHARE_DIVISOR)
+            .max(target.saturating_add(target / 2))
+            .min(self.available() / 2);
+        // One file of the largest size must be able to replace another.
+        let file_max = resident.max(file + file / 4);
+        log.saturating_sub(self.log_bytes) + 2 * file_max - file
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn attachments_leave_room_for_the_log_and_two_of_the_largest_files() {
+        for (file, log_bytes) in [(0, 0), (4, 30), (80, 120)] {
+            let space = Space {
+                log_bytes,
+                snapshots_bytes: file,
+                free_bytes: 480 - file - log_bytes,
+                ..Space::default()
+            };
+            let room = space.free_bytes - space.reserve_for(20, file, 100);
+            assert_eq!(room, 480 - SLOW_MEMBER * 20 - 2 * 100);
+        }
+    }
 
     #[test]
     fn the_extension_depends_on_other_files_but_not_on_own_files() {
