@@ -47,7 +47,7 @@ impl Loading {
         }
     }
 
-    /// Spills until memory is within its limit. If that is impossible, the load goes on regardless.
+    /// Spills until memory is within its limit. If that is impossible, the load continues regardless.
     pub(super) async fn make_room(&mut self) {
         let now_ms = self.began.elapsed().as_millis() as u64;
         if let Some(store) = &mut self.store

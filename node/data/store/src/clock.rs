@@ -1,4 +1,4 @@
-//! Decides when the hands of the engine's CLOCK move, and when spilling cannot make room.
+//! Decides when the hands of the engine's CLOCK move, and when spilling cannot free memory.
 //!
 //! The front hand writes values, and starts a few segments below the memory limit. The back hand
 //! frees written values, and keeps memory just below the limit, so writers rarely wait. Each of its

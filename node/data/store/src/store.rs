@@ -228,7 +228,7 @@ impl Store {
         }
     }
 
-    /// Starts another attempt to make room. A verdict assumes that writers have waited for it.
+    /// Starts another attempt to free memory. A verdict assumes that writers have waited for it.
     pub fn forget_verdict(&mut self) {
         self.work.clock.forget_verdict();
     }

@@ -42,7 +42,7 @@ impl Prefetch {
         if !core.awaits_spilling() {
             self.look_ahead(core, entries);
         } else if self.entries.is_empty() {
-            // Prefetched entries go on, because their values cannot spill until then.
+            // Prefetched entries proceed, because their values cannot spill until then.
             return entries.front().is_some_and(|it| it.payload.is_some());
         }
         let Some(first) = self.entries.front_mut() else {

@@ -1,5 +1,5 @@
 //! `maxmemory` with tiering: decides in each turn whether the store spills or drains, and whether
-//! writes wait for it. Eviction starts only when the store cannot make room.
+//! writes wait for it. Eviction starts only when the store cannot free memory.
 //!
 //! A new limit can be far below the data. Writes then wait only above a *ceiling*, which starts at
 //! the memory in use and falls by half of what spilling frees.
@@ -18,7 +18,7 @@ const ENABLED: &str = "ext-storage-enabled";
 /// At the capacity, eviction frees this fraction of it or of the memory, whichever is less. Writes
 /// would otherwise wait for one tiny segment after another.
 const EVICTION_DIVISOR: u64 = 32;
-/// The ceiling ends if a whole attempt to make room lowers it by less than this fraction.
+/// The ceiling ends if a whole attempt to free memory lowers it by less than this fraction.
 const DESCENT_DIVISOR: u64 = 64;
 /// Minimum interval between warnings that the storage is full.
 const WARN_MS: u64 = 60_000;
