@@ -82,7 +82,7 @@ impl Node {
             if is_done(self) {
                 return;
             }
-            self.t.pass(10);
+            self.t.drive(1, 10);
         }
         panic!("no progress: {:?}", self.stats());
     }
