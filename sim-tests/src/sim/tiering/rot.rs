@@ -10,7 +10,7 @@ use crate::sim::cluster_client::{Clients, PORT};
 use crate::sim::world::{Medium, World};
 use holdfast_engine::ValueRef;
 use holdfast_engine::tier::ColdRef;
-use holdfast_executor::executor::Executor;
+use holdfast_executor::executor::{Executor, TierState};
 use holdfast_store::attachment_of;
 use madsim::time::sleep;
 use std::net::SocketAddr;
@@ -29,6 +29,13 @@ const SNAPSHOT_TIME: Duration = Duration::from_millis(500);
 pub async fn run(world: &World) -> Result<(), String> {
     let mut rng = Rng::new(world.plan.seed).derive("segment rot", 0);
     let clients = Clients::new(world.clone(), rng.derive("clients", 0));
+    // A new node that has lost its upgrade stage counts as upgraded, and so do those that join it.
+    for machine in world.plan.data_machines() {
+        let state = |it: &mut Executor| it.core.tier.state();
+        if let Some(TierState::WaitingForUpgrade) = world.machine(machine).look(state).await {
+            call(world, &clients, &["HOLDFAST", "FINALIZE"]).await?;
+        }
+    }
     for key in KEYS {
         call(world, &clients, &["SETNX", key, OLD]).await?;
     }
