@@ -3,6 +3,7 @@
 mod garbage;
 mod limits;
 mod peers;
+mod room;
 mod turns;
 mod witnesses;
 
@@ -23,6 +24,7 @@ use crate::snapshots::Stored;
 use crate::types::Role;
 use garbage::Garbage;
 use limits::{ABSENT, Limits, NEEDED, SLOW_MEMBER, Space, short_interval};
+pub use room::{Reservation, Room};
 pub use turns::Turn;
 use turns::Wait;
 use witnesses::{WitnessSpace, send_to_witnesses};
@@ -125,6 +127,10 @@ impl DataNode {
         let awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed);
         self.note_outdated(core, now).await;
         if may_snapshot && self.is_due(core, awaited).await {
+            if wait.is_none() {
+                // The last check may have ended before openraft knew of the previous snapshot.
+                compact_data_log(core, &self.space).await?;
+            }
             let limits = self.space.limits(core, core.snapshots.current().as_ref());
             let is_short = match core.snapshots.current() {
                 Some(current) => self.witnesses.is_short(core, &current, limits).await,
@@ -134,13 +140,14 @@ impl DataNode {
             let growth_max = if is_short { 0 } else { limits.wait };
             let is_first = wait.is_none();
             let mut wait = wait.unwrap_or_else(|| Wait::begin(core, now));
-            if wait.poll(core, now, growth_max).await {
+            if !core.compaction.room.is_reserved(core) && wait.poll(core, now, growth_max).await {
                 core.compaction
                     .snapshot_wanted
                     .store(false, Ordering::Relaxed);
                 let taken = wait
                     .finish(core, limits.paced(), snapshot(core, &self.space))
                     .await;
+                core.compaction.room.set_writing(core, None);
                 core.compaction.turn.release();
                 self.taken = Some(taken?);
             } else {
@@ -268,6 +275,7 @@ async fn retain(core: &Core, space: &Space) -> Option<u64> {
 async fn snapshot(core: &Core, space: &Space) -> Result<Stored, String> {
     core.snapshots.mend_dir().await.map_err(|e| e.to_string())?;
     let path = core.snapshots.new_path();
+    core.compaction.room.set_writing(core, Some(path.as_path()));
     let begin = {
         let path = path.clone();
         core.raft.with_state_machine(move |machine| {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use holdfast_ids::MemberId;
 
 use super::{Core, Metrics};
-use crate::drive::Turn;
+use crate::drive::{Room, Turn};
 use crate::types::Role;
 
 /// The leader's record of the entries that witnesses may discard because every data voter has them.
@@ -70,10 +70,11 @@ impl Cuts {
 #[derive(Default)]
 pub(crate) struct Compaction {
     pub turn: Turn,
+    pub room: Room,
     pub snapshot_wanted: AtomicBool,
     /// The same, even without new entries.
     pub rewrite_wanted: AtomicBool,
-    /// A reader is waiting for a snapshot that covers this index.
+    /// A reader or an append is waiting for a snapshot that covers this index.
     pub cover_wanted: AtomicU64,
     /// Number of failed snapshots and compactions.
     pub failures: AtomicU64,

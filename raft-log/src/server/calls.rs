@@ -69,16 +69,17 @@ impl RaftService for Service {
         let path = core.snapshots.new_path();
         let unfinished = core.snapshots.unfinished(&path);
         let received = async {
-            let (checksum, attached) = receive(&core, &header, &path, &mut chunks).await?;
+            let (checksum, attached, reservation) =
+                receive(&core, &header, &path, &mut chunks).await?;
             let meta = meta_from_header(&header).map_err(Status::invalid_argument)?;
             let stored = core
                 .snapshots
                 .complete(meta, path, checksum, attached)
                 .await;
-            stored.map_err(stopped)
+            stored.map(|it| (it, reservation)).map_err(stopped)
         };
-        let stored = match received.await {
-            Ok(stored) => stored,
+        let (stored, reservation) = match received.await {
+            Ok(received) => received,
             Err(status) => {
                 drop(unfinished);
                 core.snapshots.clean().await;
@@ -86,6 +87,8 @@ impl RaftService for Service {
             }
         };
         unfinished.finished();
+        // A node saves its own state before it installs a snapshot that lacks data.
+        let _reservation = reservation.filter(|_| !stored.lacks_data());
         let installed = install(&core, &header, stored).await;
         installed.map(Response::new)
     }

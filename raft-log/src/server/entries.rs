@@ -112,7 +112,8 @@ impl Service {
             let all = futures_util::stream::once(std::future::ready(Ok(first))).chain(requests);
             let all = until_stopped(core.stopped.subscribe(), all);
             let share = NODE_REQUEST_BYTES_MAX / super::lock(&service.shared.groups).len().max(1);
-            let all = within_bytes_max(all, share.min(REQUEST_BYTES_MAX));
+            let bytes_max = share.min(REQUEST_BYTES_MAX);
+            let all = within_room(core.clone(), within_bytes_max(all, bytes_max), bytes_max);
             let replies = all.map(move |(request, permit)| {
                 let rpc = request.and_then(|request| {
                     // Check on every request that the sender is still the member's latest known
@@ -160,6 +161,46 @@ fn within_bytes_max<T: Message>(
         let bytes = request.as_ref().map_or(0, Message::encoded_len);
         let permit = room.clone().acquire_many_owned(bytes.min(bytes_max) as u32);
         permit.map(|it| (request, it.expect("the semaphore is never closed")))
+    })
+}
+
+type Permitted = (Result<wire::AppendRequest, Status>, OwnedSemaphorePermit);
+
+/// Pauses a stream of committed entries that would leave no disk space for a snapshot. The space is
+/// checked once per segment. `bytes_max` is the total of the permits.
+fn within_room(
+    core: Arc<Core>,
+    requests: impl Stream<Item = Permitted>,
+    bytes_max: usize,
+) -> impl Stream<Item = Permitted> {
+    let (mut committed, mut unchecked) = (None, core.config.segment_bytes);
+    requests.then(move |(request, permit)| {
+        let mut check = None;
+        if let Ok(request) = &request {
+            // Not every request has the commit index.
+            committed = request
+                .leader_commit
+                .as_ref()
+                .map(|id| id.index)
+                .or(committed);
+            let last = request.entries.last().and_then(|it| it.id.as_ref());
+            if last.is_some_and(|id| Some(id.index) <= committed) {
+                let bytes = request.encoded_len() as u64;
+                unchecked += bytes;
+                if unchecked >= core.config.segment_bytes {
+                    unchecked = 0;
+                    check = Some((core.clone(), bytes));
+                }
+            }
+        }
+        async move {
+            if let Some((core, bytes)) = check {
+                let (all, others) = (permit.semaphore().clone(), bytes_max - permit.num_permits());
+                let unwritten = move || (others - all.available_permits()) as u64;
+                core.compaction.room.admit(&core, bytes, unwritten).await;
+            }
+            (request, permit)
+        }
     })
 }
 

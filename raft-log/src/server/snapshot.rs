@@ -13,6 +13,7 @@ use super::{bad, stopped};
 use crate::app::{SnapshotWriter, check_free_space};
 use crate::attachments::{AttachmentMeta, Attachments, List};
 use crate::disk::{OpenMode, is_full};
+use crate::drive::Reservation;
 use crate::group::Core;
 use crate::raft::{Malformed, vote_from_wire, vote_to_wire};
 use crate::rt::lock;
@@ -103,13 +104,14 @@ async fn receive_attachments(
     }
 }
 
-/// Receives a snapshot into `path` and syncs it. Returns its checksum and its attachments.
-pub(super) async fn receive(
-    core: &Core,
+/// Receives a snapshot into `path` and syncs it. Returns its checksum, its attachments, and a
+/// reservation to hold until it is installed.
+pub(super) async fn receive<'a>(
+    core: &'a Core,
     header: &wire::SnapshotHeader,
     path: &std::path::Path,
     chunks: &mut Streaming<wire::SnapshotChunk>,
-) -> Result<(u32, List), Status> {
+) -> Result<(u32, List, Option<Reservation<'a>>), Status> {
     let listed =
         AttachmentMeta::decode_all(&header.attachments).map_err(Status::invalid_argument)?;
     let included =
@@ -117,6 +119,8 @@ pub(super) async fn receive(
     let len = header
         .len
         .saturating_add(included.iter().map(|it| it.len).sum());
+    let index = header.last.as_ref().map_or(0, |id| id.index);
+    let reservation = core.compaction.room.reserve(core, index, len).await;
     let disk = core.snapshots.disk();
     let file = SnapshotWriter::create(&**disk, path).await;
     let mut file = file.map_err(unwritten)?;
@@ -146,7 +150,7 @@ pub(super) async fn receive(
     file.check_free_space(room_to_adopt(core, &attached))
         .await
         .map_err(unwritten)?;
-    Ok((file.checksum, attached))
+    Ok((file.checksum, attached, reservation))
 }
 
 /// A guard that counts one snapshot as waiting for the `App`. It decrements the count on drop, so

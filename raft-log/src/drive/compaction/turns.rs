@@ -56,6 +56,11 @@ impl Turn {
         *phase != Phase::Idle
     }
 
+    /// Returns whether this node is writing a snapshot, or may be about to.
+    pub(super) fn is_active(&self) -> bool {
+        *lock(&self.0) != Phase::Idle
+    }
+
     fn claim(&self) {
         *lock(&self.0) = Phase::Claimed;
     }

@@ -38,6 +38,8 @@ pub struct List {
     pub is_loading: bool,
     /// While set, writing a snapshot blocks.
     pub is_saving: bool,
+    /// While set, entries add no items.
+    pub is_discarding: bool,
 }
 
 #[derive(Clone)]
@@ -64,7 +66,7 @@ impl App for ListApp {
                 assert_eq!(entry.index, last.index + 1, "consecutive");
             }
             list.last = Some(entry.id());
-            if let Some(payload) = entry.payload {
+            if let Some(payload) = entry.payload.filter(|_| !list.is_discarding) {
                 list.items
                     .push(String::from_utf8(payload.to_vec()).unwrap());
             }

@@ -136,3 +136,73 @@ fn a_witness_gets_a_snapshot_if_it_may_lack_the_space_for_the_next_one() {
         until("the witness has it", LONG, || covered(&witness).is_some()).await;
     });
 }
+
+/// Returns a leader, a replica that it cannot reach yet, and their witness. The replica has missed
+/// `missed` quarters of `DATA_BYTES`. It has begun to replace its snapshot of `DATA_BYTES`, is blocked
+/// by `is_saving`, and has `free` bytes of space.
+async fn with_stale_replica(cluster: &Cluster, missed: u32, free: usize) -> [Node; 3] {
+    let disk = MemDisk::new();
+    let a = cluster.one().await;
+    let b = cluster.start_on(&disk, 1, Role::Data, id(1)).await.unwrap();
+    b.group.join(&[name(0)]).await.unwrap();
+    let witness = cluster.join(2, Role::Witness).await;
+    until_recognised(&a, 2).await;
+    a.write_many(1, DATA_BYTES).await;
+    until("b follows", LONG, || b.applied_end() == a.applied_end()).await;
+    take_snapshot(&b).await;
+    cluster.cut(1);
+    b.stop().await;
+    a.write_many(missed, DATA_BYTES / 4).await;
+
+    let b = cluster.start_on(&disk, 1, Role::Data, id(1)).await.unwrap();
+    until("b has loaded", LONG, || b.items().len() == 1).await;
+    b.list.lock().unwrap().is_saving = true;
+    b.group.request_snapshot_rewrite();
+    until("b writes a snapshot", LONG, || {
+        let files = disk.files();
+        let extensions = files.iter().filter_map(|it| it.extension());
+        extensions.filter(|it| *it == "snapshot").count() == 2
+    })
+    .await;
+    let contents = disk.files().into_iter().filter_map(|it| disk.content(&it));
+    let used: usize = contents.map(|it| it.len()).sum();
+    disk.set_capacity(Some((used + free) as u64));
+    [a, b, witness]
+}
+
+/// Connects the stale replica, and gives the leader time to send it too much.
+async fn reconnect(cluster: &Cluster, b: &Node) {
+    cluster.heal(1);
+    until("b hears the leader", LONG, || b.group.status().is_followed).await;
+    pause().await;
+}
+
+#[test]
+fn catching_up_from_the_log_leaves_room_for_a_snapshot() {
+    run(async {
+        let cluster = small_segments();
+        let [a, b, _witness] = with_stale_replica(&cluster, 20, 4 * DATA_BYTES).await;
+        b.group.set_log_bytes_max(64 << 10);
+        b.list.lock().unwrap().is_discarding = true;
+        reconnect(&cluster, &b).await;
+        assert!(b.group.status().stalled.is_none());
+        b.list.lock().unwrap().is_saving = false;
+        until("b catches up", LONG, || b.applied_end() == a.applied_end()).await;
+        take_snapshot(&b).await;
+    });
+}
+
+#[test]
+fn a_node_with_room_for_one_snapshot_finishes_its_own_before_it_receives_one() {
+    run(async {
+        let cluster = small_segments();
+        let [a, b, _witness] = with_stale_replica(&cluster, 2, 2 * DATA_BYTES).await;
+        let own = covered(&b);
+        a.group.set_log_bytes_max(64 << 10);
+        until("a compacts", LONG, || a.group.status().purged > own).await;
+        reconnect(&cluster, &b).await;
+        assert_eq!(covered(&b), own);
+        b.list.lock().unwrap().is_saving = false;
+        until("b catches up", LONG, || b.items().len() == 3).await;
+    });
+}
