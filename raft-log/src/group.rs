@@ -1,5 +1,6 @@
 //! The state of one Raft group on this node.
 
+mod commit_index;
 mod contact;
 mod handle;
 mod leases;

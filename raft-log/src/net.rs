@@ -348,7 +348,8 @@ fn append_to_wire(
     route: wire::Route,
     rpc: AppendEntriesRequest<Types>,
 ) -> wire::AppendRequest {
-    if let Some(committed) = rpc.leader_commit {
+    let leader_commit = rpc.leader_commit.max(context.inherited_commit(&rpc));
+    if let Some(committed) = leader_commit {
         context.read_index.announce(committed.index);
     }
     wire::AppendRequest {
@@ -356,7 +357,7 @@ fn append_to_wire(
         vote: Some(vote_to_wire(&rpc.vote)),
         prev: rpc.prev_log_id.as_ref().map(log_id_to_wire),
         entries: rpc.entries.iter().map(entry_to_wire).collect(),
-        leader_commit: rpc.leader_commit.as_ref().map(log_id_to_wire),
+        leader_commit: leader_commit.as_ref().map(log_id_to_wire),
         all_data_matched: context.all_data_matched.load(Ordering::Relaxed),
         padding: Bytes::new(),
         unfollowed: context.unfollowed.load(Ordering::Relaxed),
