@@ -137,7 +137,8 @@ impl DataNode {
                 None => false,
             };
             let _hurry = is_short.then(|| core.context.disk.pacer().hurry());
-            let growth_max = if is_short { 0 } else { limits.wait };
+            let is_urgent = is_short || core.compaction.room.is_holding(core);
+            let growth_max = if is_urgent { 0 } else { limits.wait };
             let is_first = wait.is_none();
             let mut wait = wait.unwrap_or_else(|| Wait::begin(core, now));
             if !core.compaction.room.is_reserved(core) && wait.poll(core, now, growth_max).await {

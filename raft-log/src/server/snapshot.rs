@@ -22,6 +22,9 @@ use crate::types::Role;
 
 /// Free disk space required after a snapshot has been received.
 const ROOM_LEFT: u64 = 64 << 10;
+/// A sender can vanish without closing the connection. Its partial file must not keep the room for
+/// the next snapshot. A live sender gives up sooner.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a lack of space is reported. The leader tries again sooner.
 const REPORT_TIME: Duration = Duration::from_secs(15);
 /// The time allowed for [`save_own_state`] is this, plus the time to write at the rate below.
@@ -60,7 +63,9 @@ async fn receive_file(
 ) -> Result<(), Status> {
     use wire::snapshot_chunk::Part;
     loop {
-        match chunks.message().await?.and_then(|chunk| chunk.part) {
+        let chunk = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
+        let chunk = chunk.map_err(|_| Status::deadline_exceeded("the sender is silent"))??;
+        match chunk.and_then(|chunk| chunk.part) {
             Some(Part::Data(data)) => file.append(data).await.map_err(unwritten)?,
             Some(Part::Checksum(sent)) if file.written() == (len, sent) => return Ok(()),
             Some(Part::Checksum(_)) => {

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::limits::Space;
+use super::limits::{NEEDED, Space};
 use crate::group::Core;
 use crate::rt::lock;
 use crate::types::Role;
@@ -38,6 +38,14 @@ struct Hold {
     covered: u64,
     failures: u64,
     deadline: Instant,
+}
+
+impl Hold {
+    fn is_pending(&self, core: &Core) -> bool {
+        self.covered == core.snapshots.current().map_or(0, |it| it.index())
+            && self.failures == core.compaction.failures.load(Ordering::Relaxed)
+            && Instant::now() < self.deadline
+    }
 }
 
 /// Postpones this node's own snapshots in favor of one that it receives.
@@ -78,6 +86,13 @@ impl Room {
         lock(&self.incoming).iter().any(|it| *it > applied)
     }
 
+    /// Returns whether entries are waiting for this node's next snapshot.
+    pub(super) fn is_holding(&self, core: &Core) -> bool {
+        lock(&self.hold)
+            .as_ref()
+            .is_some_and(|it| it.is_pending(core))
+    }
+
     /// Prepares to receive a snapshot of `bytes` up to `index`. Unless there is room for both, waits
     /// for the end of this node's own snapshot.
     pub async fn reserve(&self, core: &Core, index: u64, bytes: u64) -> Option<Reservation<'_>> {
@@ -98,23 +113,43 @@ impl Room {
     /// Waits until `bytes` of committed entries leave room for a snapshot, if compaction can achieve
     /// that. `unwritten` returns the size of the earlier entries that may not be on disk yet.
     pub async fn admit(&self, core: &Core, bytes: u64, unwritten: impl Fn() -> u64) {
+        let mut space = Space::default();
+        // Only with attachments does the target size depend on the disk.
+        if core.snapshots.attachments().resident_bytes() > 0 {
+            space.update(core).await;
+        }
         loop {
             let unwritten = unwritten();
             let free = self.free_bytes(core).await;
-            if !self.poll_hold(core, free, bytes, unwritten) || !pause(core).await {
+            if !self.poll_hold(core, &space, free, bytes, unwritten) || !pause(core).await {
                 return;
             }
         }
     }
 
     /// Returns whether the entries must wait, and requests the snapshot that they wait for.
-    fn poll_hold(&self, core: &Core, free: Option<u64>, bytes: u64, unwritten: u64) -> bool {
+    fn poll_hold(
+        &self,
+        core: &Core,
+        space: &Space,
+        free: Option<u64>,
+        bytes: u64,
+        unwritten: u64,
+    ) -> bool {
         let current = core.snapshots.current();
-        let target = Space::default().limits(core, current.as_ref()).target;
+        let target = space.limits(core, current.as_ref()).target;
         let (covered, file) = current.map_or((0, 0), |it| (it.index(), it.bytes()));
         let logged = core.log.bytes_after(covered);
-        // New entries take space in the log, and again in the snapshot.
-        let tight = file..needed_bytes(core) + 2 * (unwritten + bytes);
+        let added = unwritten + bytes + MARGIN_SEGMENTS * core.config.segment_bytes;
+        // Entries may also enlarge the snapshot. A disk of the required size allows for that, as
+        // long as the log stays within its own part.
+        let is_long = core.log.bytes() + added > target.saturating_mul(NEEDED);
+        let growth = if is_long {
+            logged + unwritten + bytes
+        } else {
+            0
+        };
+        let tight = file..file + growth + added;
         let can_help = logged + unwritten >= target && free.is_some_and(|it| tight.contains(&it));
         let mut hold = lock(&self.hold);
         hold.take_if(|it| !can_help || it.covered != covered);
@@ -132,7 +167,7 @@ impl Room {
             let wanted = &core.compaction.cover_wanted;
             wanted.fetch_max(covered + 1, Ordering::Relaxed);
         }
-        hold.failures == failures && Instant::now() < hold.deadline
+        hold.is_pending(core)
     }
 
     /// Returns the free space plus the written part of this node's next snapshot. Returns `None` on

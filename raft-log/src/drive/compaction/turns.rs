@@ -107,6 +107,14 @@ impl Wait {
         self.replay_limit.is_some_and(|limit| replay_bytes >= limit)
     }
 
+    fn has_ended(&self, now: Instant, is_requested: bool, growth: u64, growth_max: u64) -> bool {
+        let base = match is_requested {
+            true => WAIT_BASE_REQUESTED,
+            false => WAIT_BASE,
+        };
+        now >= self.deadline + base || growth >= growth_max
+    }
+
     /// Ends the wait and runs `write`, without pauses once a requested snapshot is overdue, or the
     /// log exceeds `log_max`.
     pub async fn finish<T>(
@@ -130,13 +138,9 @@ impl Wait {
     /// snapshot is overdue, or has to free space or replace a damaged file.
     pub async fn poll(&mut self, core: &Core, now: Instant, growth_max: u64) -> bool {
         let is_requested = core.compaction.snapshot_wanted.load(Ordering::Relaxed);
-        let base = match is_requested {
-            true => WAIT_BASE_REQUESTED,
-            false => WAIT_BASE,
-        };
+        let growth = core.log.bytes_after(self.index);
         let is_urgent = self.is_overdue(is_requested, replay_bytes(core))
-            || now >= self.deadline + base
-            || core.log.bytes_after(self.index) >= growth_max
+            || self.has_ended(now, is_requested, growth, growth_max)
             || core.log.is_full()
             || core.damage().is_some();
         if is_urgent {
@@ -171,6 +175,20 @@ mod tests {
         ] {
             assert_eq!(wait.is_overdue(is_requested, mib << 20), expected, "{mib}");
         }
+    }
+
+    #[test]
+    fn either_time_or_growth_ends_a_wait() {
+        let now = Instant::now();
+        let wait = Wait {
+            peers: Vec::new(),
+            deadline: now,
+            index: 0,
+            replay_limit: None,
+        };
+        assert!(!wait.has_ended(now, false, 9, 10));
+        assert!(wait.has_ended(now, false, 10, 10));
+        assert!(wait.has_ended(now + WAIT_BASE, false, 0, 10));
     }
 
     #[test]

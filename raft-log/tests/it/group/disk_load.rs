@@ -96,30 +96,46 @@ fn a_snapshot_waits_for_half_its_size_of_log_unless_the_witness_cannot() {
     });
 }
 
+/// Returns a leader whose snapshot waits for that of the replica, the replica, and their witness.
+async fn with_waiting_snapshot(cluster: &Cluster) -> [Node; 3] {
+    let [a, b, witness] = cluster.three(Role::Witness).await;
+    until_recognised(&a, 1).await;
+    b.list.lock().unwrap().is_saving = true;
+    b.group.request_snapshot();
+    until("b writes its snapshot", LONG, || {
+        cluster
+            .disk
+            .files()
+            .iter()
+            .any(|it| it.starts_with("/node1/snapshots"))
+    })
+    .await;
+    let began = Instant::now();
+    a.group.request_snapshot_covering(1);
+    pause().await;
+    // If this process was stopped meanwhile, the question may have timed out.
+    assert!(covered(&a).is_none() || began.elapsed() > Duration::from_millis(1100));
+    [a, b, witness]
+}
+
+#[test]
+fn a_requested_snapshot_follows_that_of_another_node() {
+    run(async {
+        let cluster = small_segments();
+        let [a, b, _witness] = with_waiting_snapshot(&cluster).await;
+        b.list.lock().unwrap().is_saving = false;
+        until("a has its turn", LONG, || covered(&a).is_some()).await;
+    });
+}
+
 #[test]
 fn a_snapshot_waits_for_that_of_another_node_until_the_log_grows() {
     run(async {
         let cluster = small_segments();
-        let [a, b, _witness] = cluster.three(Role::Witness).await;
-        until_recognised(&a, 1).await;
-        b.list.lock().unwrap().is_saving = true;
-        b.group.request_snapshot();
-        until("b writes its snapshot", LONG, || {
-            cluster
-                .disk
-                .files()
-                .iter()
-                .any(|it| it.starts_with("/node1/snapshots"))
-        })
-        .await;
-        let began = Instant::now();
-        a.group.request_snapshot_covering(1);
-        pause().await;
-        // If this process was stopped meanwhile, the question may have timed out.
-        assert!(covered(&a).is_none() || began.elapsed() > Duration::from_millis(1100));
-        // This is less than makes a snapshot due, so the request must have been kept.
-        a.group.set_log_bytes_max(DATA_BYTES as u64);
-        a.write_many(1, DATA_BYTES / 2).await;
+        let [a, _b, _witness] = with_waiting_snapshot(&cluster).await;
+        // The log may grow by at most twice its target size.
+        a.group.set_log_bytes_max(DATA_BYTES as u64 / 2);
+        a.write_many(1, DATA_BYTES).await;
         until("a stops waiting", LONG, || covered(&a).is_some()).await;
     });
 }
@@ -189,6 +205,58 @@ fn catching_up_from_the_log_leaves_room_for_a_snapshot() {
         b.list.lock().unwrap().is_saving = false;
         until("b catches up", LONG, || b.applied_end() == a.applied_end()).await;
         take_snapshot(&b).await;
+    });
+}
+
+/// The witness cannot commit an entry of its own term until the replica has caught up.
+#[test]
+fn catching_up_from_a_witness_leaves_room_for_a_snapshot() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            config.election_max = Duration::from_secs(2);
+            config.segment_bytes = 16 << 10;
+        });
+        let [a, b, _witness] = with_stale_replica(&cluster, 20, 4 * DATA_BYTES).await;
+        b.group.set_log_bytes_max(64 << 10);
+        b.list.lock().unwrap().is_discarding = true;
+        let stale = b.applied_end();
+        a.stop().await;
+        cluster.heal(1);
+        until("b applies entries", LONG, || b.applied_end() > stale).await;
+        pause().await;
+        assert!(b.group.status().stalled.is_none());
+        b.list.lock().unwrap().is_saving = false;
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        take_snapshot(&b).await;
+    });
+}
+
+#[test]
+fn a_log_within_the_required_size_does_not_wait_for_a_snapshot() {
+    run(async {
+        let cluster = small_segments();
+        let [a, b, _witness] = with_stale_replica(&cluster, 14, 6 * DATA_BYTES).await;
+        b.group.set_log_bytes_max(DATA_BYTES as u64);
+        cluster.heal(1);
+        // This is less than the deadline of such a wait.
+        let limit = Duration::from_secs(29);
+        until("b catches up", limit, || b.applied_end() == a.applied_end()).await;
+    });
+}
+
+#[test]
+fn logs_stay_short_while_a_member_runs_an_earlier_release() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            config.segment_bytes = 16 << 10;
+            config.level = if config.me == id(1) { 1 } else { 2 };
+        });
+        let (a, witness, _) = without_replica(&cluster).await;
+        let first = covered(&a);
+        a.group.set_log_bytes_max(64 << 10);
+        a.write_many(1, DATA_BYTES / 3).await;
+        until("the witness has one", LONG, || covered(&witness) > first).await;
     });
 }
 
