@@ -148,8 +148,11 @@ fn plan(ex: &mut Executor, used: u64) {
         });
         let old = std::mem::replace(&mut store.settings, settings);
         if old.mode != Mode::Spill || settings.memory_bytes < old.memory_bytes {
+            // No amount of spilling gets below the memory of an empty node.
+            let is_reachable = settings.memory_bytes > ex.memory.at_start();
             let it = &mut ex.memory.spilling;
-            (it.ceiling_bytes, it.earlier_ceiling_bytes) = (used, used);
+            it.ceiling_bytes = if is_reachable { used } else { 0 };
+            it.earlier_ceiling_bytes = it.ceiling_bytes;
         }
     }
 }
