@@ -73,7 +73,11 @@ impl AttachmentWriter {
     pub async fn finish(self) -> io::Result<Attachment> {
         let (home, id, (len, checksum)) = (&self.name.home, self.name.id, self.written());
         self.sync().await?;
-        home.disk().sync_dir(home.dir()).await?;
+        // Only a group's files are used after a crash. The others still need the sync above, which
+        // reports failed writes.
+        if home.0.is_in_group {
+            home.disk().sync_dir(home.dir()).await?;
+        }
         home.check_open()?;
         let meta = AttachmentMeta { id, len, checksum };
         Ok(Attachment::new(File::register(home, meta)))
