@@ -47,10 +47,10 @@ pub trait BoxedType: Content + Relocate + Clone + Debug + Send + Sync + 'static 
     /// Undoes what `freeze` has done to this value, in steps, once the copy has been dropped.
     fn thaw(&mut self, _mover: &mut Mover) {}
 
-    /// Returns whether this value refers to another key. A command that adds the first such
+    /// Returns the other keys to which this value refers. A command that adds the first such
     /// reference to a stored value must call [`Engine::note_link`].
-    fn has_links(&self) -> bool {
-        false
+    fn links(&self) -> Vec<&[u8]> {
+        Vec::new()
     }
 
     /// Returns into how many other values [`placed`](Self::placed) may copy the key's name.
@@ -213,8 +213,8 @@ impl<T: BoxedType> BoxedValue for T {
         self.name_copies()
     }
 
-    fn refers_to_keys(&self) -> bool {
-        self.has_links()
+    fn linked_keys(&self) -> Vec<&[u8]> {
+        self.links()
     }
 
     fn each_term(&self, each: &mut dyn FnMut(&[u8])) {

@@ -46,9 +46,9 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
         0
     }
 
-    /// See [`BoxedType::has_links`](crate::boxed::BoxedType::has_links).
-    fn refers_to_keys(&self) -> bool {
-        false
+    /// See [`BoxedType::links`](crate::boxed::BoxedType::links).
+    fn linked_keys(&self) -> Vec<&[u8]> {
+        Vec::new()
     }
 
     /// See [`BoxedType::has_redis8_state`](crate::boxed::BoxedType::has_redis8_state).

@@ -23,8 +23,9 @@ impl BoxedType for Series {
     const SHARES_PARTS: bool = true;
     const LINKS_KEYS: bool = true;
 
-    fn has_links(&self) -> bool {
-        self.source.is_some() || !self.rules.is_empty()
+    fn links(&self) -> Vec<&[u8]> {
+        let destinations = self.rules.iter().map(|rule| &*rule.to);
+        destinations.chain(self.source.as_deref()).collect()
     }
 
     fn name_copies(&self) -> usize {

@@ -196,7 +196,8 @@ impl Db {
 
     /// Updates `may_link_keys` for a value that is being stored.
     pub fn note_links(&mut self, value: ValueRef<'_>) {
-        self.may_link_keys |= matches!(value, ValueRef::Boxed(value) if value.refers_to_keys());
+        self.may_link_keys |=
+            matches!(value, ValueRef::Boxed(value) if !value.linked_keys().is_empty());
     }
 
     pub fn note_link(&mut self) {

@@ -171,17 +171,28 @@ impl Engine {
         }
     }
 
-    /// Returns `None` if the effect may write keys that it does not name.
+    fn links_of(&self, db: u16, key: &[u8]) -> Vec<&[u8]> {
+        match self.resident(db, key) {
+            Some((ValueRef::Boxed(value), _)) => value.linked_keys(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Also loses the keys that are linked with them, which later effects can change without naming
+    /// them. Returns `None` if the command is unknown.
     fn lose_written_keys(&mut self, argv: &[&[u8]], db: u16) -> Option<()> {
         let spec = &Engine::command(argv.first()?)?.resolve(argv).spec;
-        let keys = keys_of(spec, argv, db);
-        // The links of a value that is overwritten are not followed.
-        let used = keys.iter().filter(|it| !it.2.has(Key::OW));
-        let mut values = used.filter_map(|it| self.resident(it.0, it.1));
-        if values.any(|it| matches!(it.0, ValueRef::Boxed(value) if value.links_keys())) {
-            return None;
-        }
-        for (db, key, _) in keys.into_iter().filter(|it| !it.2.has(Key::RO)) {
+        let named = keys_of(spec, argv, db).into_iter();
+        let written = named.filter(|it| !it.2.has(Key::RO));
+        let mut keys = Vec::from_iter(written.map(|(db, key, flags)| (db, key.to_vec(), flags)));
+        while let Some((db, key, flags)) = keys.pop() {
+            let key = &key[..];
+            // Overwriting a value ends its links.
+            if !flags.has(Key::OW) {
+                let others = self.links_of(db, key).into_iter();
+                let linked = others.filter(|it| self.links_of(db, it).contains(&key));
+                keys.extend(linked.map(|it| (db, it.to_vec(), flags)));
+            }
             self.tier.damage_epoch += 1;
             let cold = ColdRef {
                 segment: lost_segment(),

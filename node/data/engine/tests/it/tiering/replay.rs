@@ -44,6 +44,21 @@ fn a_damaged_destination_loses_nothing() {
 }
 
 #[test]
+fn linked_series_are_lost_together() {
+    for line in [
+        "TS.MADD to 1 1 bad 1 1",
+        "TS.CREATERULE from bad AGGREGATION sum 10",
+    ] {
+        let mut node = damaged();
+        for line in ["RENAME bad other", "TS.CREATE bad", "TS.CREATE apart", line] {
+            apply(&mut node, line);
+        }
+        let is_lost = |key: &str| node.engine.cold_key(0, key.as_bytes()).is_some();
+        assert_eq!(["from", "to", "apart"].map(is_lost), [true, true, false]);
+    }
+}
+
+#[test]
 fn a_lost_key_is_needed_unless_it_is_overwritten() {
     let mut node = damaged();
     apply(&mut node, "RENAME bad to");
