@@ -3,7 +3,8 @@
 //!
 //! Every reader that finds damage retires the segment. A *pass* over the keyspace lists the keys in
 //! such segments, in batches, and keys that clients wait for come first. The control thread reads
-//! each value again, and requests a [`Patch`] for those that fail.
+//! each value again, and requests a [`Patch`] for those that fail. A plain node only reads them
+//! again, and reports the rest.
 //!
 //! A patch reflects a committed position that includes all writes that this node had executed at
 //! its request. Once this node has applied that position, it may use the patch for a key if either:
@@ -23,17 +24,20 @@ use crate::executor::Executor;
 use crate::journal::JournalPos;
 use bytes::Bytes;
 use holdfast_engine::repair::is_lost;
-use holdfast_engine::tier::{ColdKey, Cursor, SegmentState};
+use holdfast_engine::tier::{ColdKey, Cursor, ReadError, SegmentState};
 use holdfast_engine::{Engine, Value};
 use holdfast_raft_log::KeyRequest;
 use holdfast_shard::comparison::last_proposed;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Notify;
+use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use tracing::{error, info};
 
 /// The number of entries that one step of a pass visits.
 const STEP_ENTRIES: usize = 10_000;
+/// The number of steps that a plain node takes per tick.
+const TICK_STEPS: usize = 4;
 const BATCH_KEYS: usize = 1024;
 /// A batch ends with the value that reaches this size.
 const BATCH_BYTES: u32 = 4 << 20;
@@ -43,9 +47,10 @@ const LOST_BYTES: u32 = 16 << 10;
 const RETRY_MS: u64 = 1000;
 /// Each step of a pass adds this to the pause after it.
 const PAUSE_MS_PER_STEP: u64 = 10;
-/// Limits on the names of keys in the log.
-const NAMES_MAX: usize = 10;
-const NAME_BYTES_MAX: usize = 256;
+/// Limits on the names of keys in the log. Further keys are named once these are gone.
+const NAMES_MAX: usize = 1000;
+const NAMES_PER_LINE: usize = 10;
+const NAME_BYTES_MAX: usize = 1024;
 
 type Name = (u16, Box<[u8]>);
 
@@ -90,7 +95,9 @@ pub(crate) struct Damage {
     /// Whether the snapshot may have lost keys, which make backups fail.
     pub(super) has_saved_lost: bool,
     /// The names that the last pass has found.
-    names: Vec<String>,
+    names: BTreeSet<String>,
+    /// A plain node's pending reads of the batch.
+    reads: Vec<(ColdKey, Receiver<Result<Value, ReadError>>)>,
 }
 
 impl std::fmt::Debug for Damage {
@@ -138,12 +145,36 @@ impl Damage {
             self.save_repairs(core);
             if !has_damage(&core.engine) {
                 (self.unrepaired, self.next_pass_ms) = (0, 0);
+                self.names.clear();
             } else if now_ms >= self.next_pass_ms {
                 self.pass.insert(Pass::default()).cursor = Some(Cursor::default());
             }
         }
         if self.pass.is_some() || !self.wanted.is_empty() {
             self.work.notify_one();
+        }
+    }
+
+    /// Like [`Self::tick`], for a plain node, which also does the control thread's part.
+    pub(crate) fn tick_plain(&mut self, core: &mut Core) {
+        self.tick(core);
+        self.reads.retain_mut(|(key, read)| match read.try_recv() {
+            Ok(Ok(value)) => {
+                core.engine.replace(key, value);
+                false
+            }
+            Ok(Err(_)) | Err(TryRecvError::Closed) => false,
+            Err(TryRecvError::Empty) => true,
+        });
+        for _ in 0..TICK_STEPS {
+            if self.reads.is_empty()
+                && let Some(keys) = self.next_batch(core)
+                && let Some(store) = core.tier.store_mut()
+            {
+                self.reads
+                    .extend(keys.into_iter().map(|it| (it.clone(), store.read(it))));
+                store.submit();
+            }
         }
     }
 
@@ -195,16 +226,17 @@ impl Damage {
         }
         if pass.unrepaired > self.unrepaired {
             error!(
-                "{} cold values are damaged, and no other member has supplied them. Commands on \
-                 their keys fail until one does, or until the keys are overwritten or deleted. \
+                "{} cold values are damaged, and no good copy was found. Commands on their keys \
+                 fail until one is, or until the keys are overwritten or deleted. \
                  Set 'hide-user-data-from-log no' to log their names",
                 pass.unrepaired
             );
         }
-        if !pass.names.is_empty() && pass.names != self.names {
-            error!("The damaged keys include {}", pass.names.join(", "));
+        let logged = std::mem::replace(&mut self.names, pass.names.iter().cloned().collect());
+        pass.names.retain(|it| !logged.contains(it));
+        for names in pass.names.chunks(NAMES_PER_LINE) {
+            error!("The damaged keys include {}", names.join(", "));
         }
-        self.names = std::mem::take(&mut pass.names);
         self.unrepaired = pass.unrepaired;
         self.next_pass_ms = core.now.mono_ms() + RETRY_MS + pass.steps * PAUSE_MS_PER_STEP;
         self.pass = None;

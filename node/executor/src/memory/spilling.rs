@@ -218,6 +218,9 @@ fn review(ex: &mut Executor, used: u64) {
         TierState::Draining if spills && !is_catching_up(core) => {
             "it is disabled, but the data does not fit into memory"
         }
+        TierState::Draining if ex.snapshot.damage.unrepaired() > 0 => {
+            "it is disabled, but cannot end until the damaged keys are overwritten or deleted"
+        }
         _ => return,
     };
     if core.now.mono_ms() >= spilling.next_warning_ms {

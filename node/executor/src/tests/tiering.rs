@@ -283,6 +283,23 @@ fn an_unreadable_value_fails_its_whole_transaction() {
 }
 
 #[test]
+fn a_plain_node_counts_the_damaged_keys_that_prevent_draining() {
+    let mut node = Node::with_cold(3);
+    let cold = node.t.ex.core.engine.cold_key(0, b"1").unwrap().cold;
+    let path = holdfast_store::attachment_of(&cold.segment).unwrap().path();
+    let mut bytes = node.disk.content(&path).unwrap().to_vec();
+    bytes[(cold.offset + cold.len - 1) as usize] ^= 1;
+    node.disk.set_content(&path, bytes);
+    assert!(node.ask("GET 1").starts_with("-IOERR"));
+    node.until(|it| it.stats().damaged_values == 1);
+    node.ok("CONFIG SET ext-storage-enabled no");
+    node.until(|it| it.stats().state == TierState::Draining);
+    assert_eq!(node.ask("DEL 1"), ":1\n");
+    node.until(|it| it.stats().state == TierState::Off && it.stats().damaged_values == 0);
+    node.verify(2..3);
+}
+
+#[test]
 fn tiering_ends_only_when_the_data_fits() {
     let mut node = Node::with_cold(1000);
     let refusal = node.ask("CONFIG SET ext-storage-enabled no");

@@ -35,6 +35,9 @@ pub(crate) fn tick(ex: &mut Executor) {
     spilling::configure(ex);
     ex.core.tier.expire_prefetched(ex.core.now.mono_ms());
     ex.fetches.expire(&mut ex.core);
+    if !ex.core.settings.mode.is_durable() && ex.core.tier.store().is_some() {
+        ex.snapshot.damage.tick_plain(&mut ex.core);
+    }
     // Files and reads can outlast the last cold value.
     let has_files = (ex.core.tier.store()).is_some_and(|it| it.stats().disk_bytes > 0);
     if !ex.core.tier.is_active() && has_files {

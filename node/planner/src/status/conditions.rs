@@ -48,7 +48,8 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
         DamagedValues => (
             "has damaged values without a good copy",
             "Start the shard's other data nodes. If they lack the values too, overwrite or delete \
-             the keys, or restore them from a backup. Check the disk.",
+             the keys, or restore them from a backup. Its server log lists them after CONFIG SET \
+             hide-user-data-from-log no. Check the disk.",
         ),
         StorageFull => (
             "has no disk space for cold values",

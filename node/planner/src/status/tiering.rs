@@ -26,7 +26,10 @@ pub(super) fn problem(node: &NodeStatus, report: &NodeReport) -> Option<Problem>
         "draining" => Note.problem(
             "tiering_drains",
             format!("tiering is disabled on {name}, but it still has cold values"),
-            "If this lasts, raise maxmemory, or run CONFIG SET ext-storage-enabled yes",
+            match tiering.damaged_values {
+                0 => "If this lasts, raise maxmemory, or run CONFIG SET ext-storage-enabled yes",
+                _ => "Tiering cannot end until the damaged keys are overwritten or deleted.",
+            },
         ),
         "full" if kept(100) >= FULL_PERCENT => Warning.problem(
             "storage_full",
