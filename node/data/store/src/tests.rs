@@ -212,6 +212,11 @@ fn memory_is_freed_only_after_the_sync() {
     node.set(0..100);
     disk.hold_syncs(false);
     node.until(Node::fits);
+    // Only a group syncs the names.
+    let dir = node.store.directory();
+    crate::env::block_on(dir.disk().sync_dir(dir.dir()))
+        .unwrap()
+        .unwrap();
     disk.crash(Crash::LoseUnsynced);
     node.check();
 }

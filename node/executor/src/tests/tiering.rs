@@ -287,7 +287,7 @@ fn a_plain_node_counts_the_damaged_keys_that_prevent_draining() {
     let mut node = Node::with_cold(3);
     let cold = node.t.ex.core.engine.cold_key(0, b"1").unwrap().cold;
     let path = holdfast_store::attachment_of(&cold.segment).unwrap().path();
-    let mut bytes = node.disk.content(&path).unwrap().to_vec();
+    let mut bytes = node.disk.content(&path).unwrap();
     bytes[(cold.offset + cold.len - 1) as usize] ^= 1;
     node.disk.set_content(&path, bytes);
     assert!(node.ask("GET 1").starts_with("-IOERR"));

@@ -111,7 +111,7 @@ fn segments(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_script_that_meets_a_damaged_value_is_rolled_back() {
+fn a_script_that_meets_a_damaged_value_fails_like_any_other() {
     let mut cluster = Cluster::new().common("ext-storage-enabled yes");
     cluster.add_durable_server();
     let primary = cluster.primary();
@@ -123,10 +123,20 @@ fn a_script_that_meets_a_damaged_value_is_rolled_back() {
         std::fs::write(path, "damaged").expect("written");
     }
     let script = b"redis.call('INCR', 'a') redis.call('GET', 'cold') redis.call('INCR', 'b')";
-    // Its outcome may be uncertain.
-    let _ = client.try_call(&[b"EVAL", script, b"0"]);
-    cluster.wait("all or none of the script's writes", |cluster| {
-        let reply = cluster.client(primary).try_run("EXISTS a b");
-        reply.is_ok_and(|it| ["0", "2"].contains(&&*words(&it)))
-    });
+    let reply = words(&client.try_call(&[b"EVAL", script, b"0"]).expect("a reply"));
+    assert!(reply.contains("IOERR"), "{reply}");
+    assert_eq!(client.ask("EXISTS a b"), "1");
+    wait_until("the repair", || words(&client.run("GET cold")) == value(1));
+}
+
+#[test]
+fn an_unreachable_limit_refuses_the_next_write() {
+    let mut cluster = Cluster::new();
+    let node = plain_node(&mut cluster, &["ext-storage-enabled yes"]);
+    let mut client = cluster.client(node);
+    for _ in 0..50 {
+        client.ok("CONFIG SET maxmemory 1");
+        assert!(client.error("SET k v").starts_with("OOM"));
+        client.ok("CONFIG SET maxmemory 0");
+    }
 }
