@@ -1,15 +1,16 @@
 //! Reads cold values in parallel, with one disk read each.
 //!
-//! The disk's thread verifies a record. The engine's thread decodes it if that is cheaper than
-//! handing it to another thread.
+//! The disk's thread verifies a record, and decodes a short string. The engine's thread decodes
+//! other values if that is cheaper than handing them to another thread.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use bytes::Bytes;
 use holdfast_engine::tier::{ColdKey, ColdRef, Handle, ReadError};
-use holdfast_engine::{Engine, TypeLimits, Value};
+use holdfast_engine::{Engine, Type, TypeLimits, Value};
 use holdfast_raft_log::batch_sizes::varied;
 use holdfast_raft_log::disk::DirectRead;
 use holdfast_rdb::record::is_cheap;
@@ -28,7 +29,12 @@ const DECODERS_MAX: usize = 2;
 const DECODER_BYTES: usize = 64 << 10;
 
 type Decoded = Result<Value, ReadError>;
-type Arrival = (Request, Result<Bytes, ReadError>);
+type Arrival = (Request, Result<Content, ReadError>);
+
+enum Content {
+    Value(Value),
+    Payload(Bytes),
+}
 
 /// The end of a fetch. Even without an error, the key may be cold, because its record has moved.
 #[derive(Debug)]
@@ -192,13 +198,18 @@ impl Fetcher {
         let limits = engine.limits();
         let mut arrivals = std::mem::take(&mut self.arrivals);
         std::mem::swap(&mut arrivals, &mut *lock(&self.inbox.arrivals));
-        for (request, payload) in arrivals.drain(..) {
-            match payload {
-                Ok(payload) if is_cheap(&payload) => {
+        for chunk in arrivals.chunks(Engine::PREFETCH_MAX) {
+            let keys = chunk.iter().map(|(request, _)| &request.key.key[..]);
+            engine.prefetch_entries(&mut engine.prefetch_keys(chunk[0].0.key.db, keys));
+        }
+        for (request, content) in arrivals.drain(..) {
+            match content {
+                Ok(Content::Value(value)) => out.extend(self.finish(engine, request, Ok(value))),
+                Ok(Content::Payload(payload)) if is_cheap(&payload) => {
                     let value = decode(&request.key.cold.segment, payload, &limits);
                     out.extend(self.finish(engine, request, value));
                 }
-                Ok(payload) => self
+                Ok(Content::Payload(payload)) => self
                     .lane(&request.key.cold)
                     .undecoded
                     .push_back((request, payload)),
@@ -247,6 +258,19 @@ impl Fetcher {
     }
 }
 
+fn unpack(
+    ColdKey { key, cold, .. }: &ColdKey,
+    read: io::Result<Bytes>,
+) -> Result<Content, ReadError> {
+    let file = file_of(&cold.segment)?;
+    let payload = file.verify(key, cold.offset, read)?;
+    Ok(match cold.ty() == Type::Str && is_cheap(&payload) {
+        // No limit applies to strings.
+        true => Content::Value(file.decode(payload, &TypeLimits::default())?),
+        false => Content::Payload(payload),
+    })
+}
+
 /// Returns the read that delivers `request` to `inbox`, or delivers an error at once.
 fn prepare(request: Request, inbox: Arc<Inbox>) -> Option<DirectRead> {
     let cold = &request.key.cold;
@@ -254,10 +278,8 @@ fn prepare(request: Request, inbox: Arc<Inbox>) -> Option<DirectRead> {
         Ok(extent) => Some(DirectRead {
             extent,
             done: Box::new(move |read| {
-                let ColdKey { key, cold, .. } = &request.key;
-                let payload =
-                    file_of(&cold.segment).and_then(|it| it.verify(key, cold.offset, read));
-                inbox.push((request, payload))
+                let content = unpack(&request.key, read);
+                inbox.push((request, content))
             }),
         }),
         Err(error) => {
