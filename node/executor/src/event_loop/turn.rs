@@ -178,6 +178,8 @@ impl Executor {
         }
         if self.is_tiering() {
             tiering::finish_fetches(self);
+            // The disk then works during the rest of the turn.
+            tiering::start_fetches(self);
         }
         persistence::give_huge_values(self);
         if self.queries.is_busy() && !self.scripts.is_paused() {

@@ -1,6 +1,6 @@
 //! Reads the cold values of parked commands.
 //!
-//! A client that meets a cold value joins a queue. At the end of a turn, the first clients each
+//! A client that meets a cold value joins a queue. After a turn's input, the first clients each
 //! start a *batch*: the reads for the parked command and for the commands that follow it in the
 //! input. A client is woken when its whole batch has arrived, and the values are pinned until then.
 //!
@@ -25,8 +25,8 @@ const AHEAD_COMMANDS_MAX: usize = 128;
 const AHEAD_INPUT_BYTES_MAX: usize = 64 << 10;
 /// Looking ahead fills a batch up to this fraction of the budget.
 const AHEAD_DIVISOR: u64 = 4;
-/// No further batch starts in a turn after this many commands were examined.
-const COMMANDS_PER_TURN: usize = 512;
+/// [`start_fetches`] starts no further batch after it has examined this many commands.
+const COMMANDS_PER_CALL: usize = 512;
 /// A command fails if its values have not arrived after this long.
 const TIMEOUT_MS: u64 = 30_000;
 /// A client that closes after waiting this long has probably timed out.
@@ -275,10 +275,10 @@ pub(crate) fn can_start_fetches(ex: &Executor) -> bool {
     pinned.max(reading) < bytes_max && (pinned == 0 || !ex.memory.spilling.is_behind())
 }
 
-/// Starts the batches that the budget admits, and submits all reads of this turn together.
+/// Starts the batches that the budget admits, and submits all queued reads together.
 pub(crate) fn start_fetches(ex: &mut Executor) {
     let mut commands = 0;
-    while commands < COMMANDS_PER_TURN
+    while commands < COMMANDS_PER_CALL
         && can_start_fetches(ex)
         && let Some(id) = ex.fetches.queue.pop_front()
     {
