@@ -1,9 +1,9 @@
 //! Decides when the hands of the engine's CLOCK move, and when spilling cannot free memory.
 //!
 //! The front hand writes values, and starts a few segments below the memory limit. The back hand
-//! frees written values, and keeps memory just below the limit, so writers rarely wait. Each of its
-//! revolutions causes one of the front hand. Otherwise, old unwritten values would displace the
-//! values that clients read.
+//! frees written values, and keeps memory just below the limit, so writers rarely wait. Its
+//! revolutions also drive the front hand. Otherwise, old unwritten values would displace the values
+//! that clients read.
 
 use holdfast_engine::Engine;
 use holdfast_engine::tier::Step;
@@ -30,6 +30,8 @@ const CENSUS_INTERVAL_MS: u64 = 100;
 /// back hand needs three to age the values.
 const FRONT_REVOLUTIONS: u64 = 2;
 const BACK_REVOLUTIONS: u64 = 5;
+/// The revolutions of the back hand that cause one of the front hand, which rewrites hot values too.
+const BACK_PER_FRONT: u64 = 2;
 /// The steps for which the hands wait until a long string is freed in the background. Until then,
 /// its memory would cause further spilling or a wrong verdict.
 const LAZY_STEPS_MAX: u32 = 20_000;
@@ -332,7 +334,8 @@ impl Clock {
         if step.bytes as u64 >= wanted {
             self.wake_back_hand();
         }
-        self.is_revolution_due |= step.ends_revolution;
+        self.is_revolution_due |=
+            step.ends_revolution && self.back.revolutions.is_multiple_of(BACK_PER_FRONT);
         self.cached_bytes = engine.tier_stats().cached_bytes;
         true
     }

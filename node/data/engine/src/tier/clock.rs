@@ -111,9 +111,9 @@ impl Cursor {
         } else {
             0
         };
-        let at = dbs[db]
-            .table_mut(slot)?
-            .scan_mut(from, &mut |entry| each(db as u16, entry));
+        let table = dbs[db].table_mut(slot)?;
+        table.prefetch_after(from);
+        let at = table.scan_mut(from, &mut |entry| each(db as u16, entry));
         let slot = slot + usize::from(at == 0);
         Some(Cursor { db, slot, at })
     }
@@ -322,7 +322,9 @@ impl Engine {
         sink: &mut dyn SpillSink,
     ) -> Step {
         let (mut hand, step) = self.advance(self.tier.clock.front, budget, |turn, db, entry| {
-            turn.spill(limits, sink, db, entry);
+            if !entry.is_cold() {
+                turn.spill(limits, sink, db, entry);
+            }
         });
         if step.ends_revolution {
             self.tier.clock.census = std::mem::take(&mut hand).census;
@@ -334,7 +336,7 @@ impl Engine {
     /// Moves the hand that only updates the [census](Self::census).
     pub fn census_step(&mut self, limits: SpillLimits, budget: usize) -> Step {
         let (mut hand, step) = self.advance(self.tier.clock.counting, budget, |turn, db, entry| {
-            turn.hand.has_worked |= turn.admits(limits, db, entry);
+            turn.hand.has_worked |= !entry.is_cold() && turn.admits(limits, db, entry);
         });
         if step.ends_revolution {
             self.tier.clock.census = std::mem::take(&mut hand).census;
@@ -347,7 +349,7 @@ impl Engine {
     /// Moves the back hand, until it has freed cached values of about `bytes_wanted`.
     pub fn cool_step(&mut self, bytes_wanted: usize, budget: usize) -> Step {
         let (hand, step) = self.advance(self.tier.clock.back, budget, |turn, db, entry| {
-            if turn.step.bytes < bytes_wanted && turn.may_cool(db, entry) {
+            if entry.is_cached() && turn.step.bytes < bytes_wanted && turn.may_cool(db, entry) {
                 turn.hand.has_worked = true;
                 if !entry.age() {
                     turn.cool(entry);

@@ -131,7 +131,22 @@ impl Table {
     /// Prefetch stage 2: the group's tags and references.
     #[inline]
     pub fn prefetch_group(&self, hash: u64) {
-        let group = self.group(self.index(hash));
+        self.prefetch_group_at(self.index(hash));
+    }
+
+    /// Prefetches the groups that a scan visits after those of `cursor`.
+    pub fn prefetch_after(&self, cursor: u64) {
+        let (mask, split) = self.level();
+        let at = next_cursor(cursor, mask) as usize & mask;
+        self.prefetch_group_at(at);
+        if at < split {
+            self.prefetch_group_at(at + mask + 1);
+        }
+    }
+
+    #[inline]
+    fn prefetch_group_at(&self, index: usize) {
+        let group = self.group(index);
         if group.len > 0 {
             // SAFETY: a non-empty group owns an allocation of this size.
             slabs::prefetch_lines(unsafe {
