@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
 use rustix::process::{Resource, getrlimit};
 
 use super::std_disk::{at, read_error};
@@ -46,6 +46,8 @@ impl Descriptor {
     fn direct(path: &Path) -> io::Result<Descriptor> {
         let mut options = OpenOptions::new();
         let file = options.read(true).custom_flags(libc::O_DIRECT).open(path)?;
+        // This only saves CPU time, and is refused unless the process owns the file.
+        let _ = fcntl_setfl(&file, OFlags::DIRECT | OFlags::NOATIME);
         let alignment = match statx(&file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) {
             Ok(it) if it.stx_mask & StatxFlags::DIOALIGN.bits() != 0 => {
                 it.stx_dio_offset_align.max(it.stx_dio_mem_align) as usize
