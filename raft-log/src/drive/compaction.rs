@@ -23,7 +23,7 @@ use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
 use garbage::Garbage;
-use limits::{ABSENT, Limits, NEEDED, SLOW_MEMBER, Space, short_interval};
+use limits::{ABSENT, Limits, NEEDED, SHORT_INTERVAL_MIN, SLOW_MEMBER, Space, short_interval};
 pub use room::{Reservation, Room};
 pub use turns::Turn;
 use turns::Wait;
@@ -379,7 +379,7 @@ async fn purge(core: &Core, index: u64) -> Result<(), String> {
 /// more can be removed.
 fn compaction_limit(core: &Core, stored: &Stored, limits: Limits) -> Option<u64> {
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
-    let max = short_interval(core, stored).unwrap_or(max);
+    let max = short_interval(core, stored).map_or(max, |it| SHORT_INTERVAL_MIN.max(it / 2));
     let keep = core.config.log_bytes_keep.min(max.min(limits.target) / 2);
     let upto = core.log.purge_point_retaining(stored.index(), keep)?;
     Some(upto.min(stored.index()))

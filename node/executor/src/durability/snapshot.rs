@@ -29,6 +29,11 @@ use std::time::Duration;
 /// Maximum number of keys visited in one snapshot step.
 pub(crate) const SNAPSHOT_STEP_KEYS: usize = 256;
 
+/// With cold values, a step is repeated for each this many bytes logged since the previous one, up
+/// to the maximum. No segment is freed before the snapshot ends, so it must outpace the writes.
+const LOGGED_BYTES_PER_REPEAT: u64 = 4 << 10;
+const REPEATS_MAX: u64 = 32;
+
 /// A step visits no keys while more output than this is waiting to be written.
 const SNAPSHOT_STEP_BYTES: usize = 1 << 20;
 
@@ -76,6 +81,8 @@ struct ShardSnapshot {
     /// Slower snapshots are not aborted in favor of this one until the log has grown past this
     /// position.
     waits_upto: JournalPos,
+    /// The position at the last step.
+    stepped_at: JournalPos,
     pressure: Pressure,
     /// When clients started waiting for the snapshot's disk, if they are waiting.
     held_since_ms: Option<u64>,
@@ -262,6 +269,7 @@ impl Snapshots {
             emptied: SlotSet::default(),
             finished: false,
             waits_upto: JournalPos(position.0.saturating_add(more)),
+            stepped_at: core.shard.journal.position(),
             pressure: Pressure::new(core),
             held_since_ms: None,
             ready_bytes: 0,
@@ -356,7 +364,9 @@ impl Snapshots {
         let steps = may_step && !snapshot.finished && !is_full(core);
         if steps {
             let began_ns = core.observer.now_ns();
-            let progress = core.engine.snapshot_step(id, varied(SNAPSHOT_STEP_KEYS, 1));
+            let position = core.shard.journal.position();
+            let before = std::mem::replace(&mut snapshot.stepped_at, position);
+            let progress = visit_keys(core, id, position.0.saturating_sub(before.0));
             let took_ns = core.observer.now_ns().saturating_sub(began_ns);
             self.cost.on_snapshot_step(took_ns);
             match progress {
@@ -424,11 +434,7 @@ impl Snapshots {
 
     /// Returns whether a snapshot is running and most of its output so far has been written.
     pub(crate) fn may_step(&self, core: &mut Core) -> bool {
-        let Some(snapshot) = &self.running else {
-            return false;
-        };
-        let writer = shard_writer(&mut core.engine, snapshot.id);
-        writer.map_or(0, |writer| writer.ready_bytes()) <= SNAPSHOT_STEP_BYTES
+        (self.running.as_ref()).is_some_and(|it| has_output_room(core, it.id))
     }
 
     /// Aborts the running snapshot.
@@ -436,6 +442,27 @@ impl Snapshots {
         if let Some(snapshot) = self.running.take() {
             core.engine.snapshot_abort(snapshot.id);
         }
+    }
+}
+
+fn has_output_room(core: &mut Core, id: SnapshotId) -> bool {
+    let writer = shard_writer(&mut core.engine, id);
+    writer.map_or(0, |writer| writer.ready_bytes()) <= SNAPSHOT_STEP_BYTES
+}
+
+/// Visits one step's keys, given the growth of the log since the previous step.
+fn visit_keys(core: &mut Core, id: SnapshotId, logged_bytes: u64) -> SnapshotProgress {
+    let mut repeats = match core.engine.has_cold() {
+        true => (logged_bytes / LOGGED_BYTES_PER_REPEAT).min(REPEATS_MAX),
+        false => 0,
+    };
+    loop {
+        let progress = core.engine.snapshot_step(id, varied(SNAPSHOT_STEP_KEYS, 1));
+        let has_more = matches!(progress, SnapshotProgress::More);
+        if repeats == 0 || !has_more || is_full(core) || !has_output_room(core, id) {
+            return progress;
+        }
+        repeats -= 1;
     }
 }
 

@@ -6,9 +6,9 @@ use crate::group::Core;
 use crate::snapshots::File;
 
 /// Garbage of the attachments' size divided by this is freed at once, if it exceeds the cost.
-const PROMPT_DIVISOR: u64 = 8;
+const PROMPT_DIVISOR: u64 = 6;
 /// Garbage from their size divided by this is freed after a delay, which limits the rate at which
-/// such snapshots write.
+/// such snapshots write, or when writes and cleaning pause.
 const DELAYED_DIVISOR: u64 = 32;
 const DELAY_BASE: Duration = Duration::from_secs(3);
 const DELAYED_BYTES_PER_SECOND: u64 = 2 << 20;
@@ -29,6 +29,8 @@ struct Sizes {
 pub struct Garbage {
     /// When the delay began.
     since: Option<Instant>,
+    /// The applied index and the garbage at the previous check.
+    seen: (u64, u64),
 }
 
 impl Garbage {
@@ -53,10 +55,12 @@ impl Garbage {
             prompt_min: core.config.segment_bytes,
             room: attachments.room().await.ok().flatten().unwrap_or(u64::MAX),
         };
-        self.decide(sizes, now)
+        let seen = (core.applied.last().map_or(0, |id| id.index), garbage);
+        let is_quiet = std::mem::replace(&mut self.seen, seen) == seen;
+        self.decide(sizes, is_quiet, now)
     }
 
-    fn decide(&mut self, sizes: Sizes, now: Instant) -> bool {
+    fn decide(&mut self, sizes: Sizes, is_quiet: bool, now: Instant) -> bool {
         let Sizes {
             garbage,
             attached,
@@ -70,7 +74,8 @@ impl Garbage {
         let is_notable = garbage >= notable.min(room / 2);
         let since = self.since.unwrap_or(now);
         let delay = DELAY_BASE + Duration::from_secs(file / DELAYED_BYTES_PER_SECOND);
-        let is_due = garbage >= prompt.max(file) || is_notable && now >= since + delay;
+        let has_waited = now >= since + delay || is_quiet && garbage >= prompt_min.max(2 * file);
+        let is_due = garbage >= prompt.max(file) || is_notable && has_waited;
         self.since = (is_notable && !is_due).then_some(since);
         is_due
     }
@@ -81,13 +86,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_garbage_or_less_room_brings_a_snapshot_sooner() {
+    fn more_garbage_less_room_or_a_pause_brings_a_snapshot_sooner() {
         for (garbage, room, expected) in [
-            (400, 9000, [true, true]),
-            (120, 9000, [false, true]),
-            (110, 9000, [false, false]),
-            (60, 100, [true, true]),
-            (10, 0, [false, true]),
+            (540, 9000, [true, true, true]),
+            (120, 9000, [false, true, true]),
+            (110, 9000, [false, false, false]),
+            (60, 100, [true, true, true]),
+            (10, 0, [false, true, false]),
         ] {
             let sizes = Sizes {
                 garbage,
@@ -97,7 +102,9 @@ mod tests {
                 room,
             };
             let (mut state, now) = (Garbage::default(), Instant::now());
-            let found = [now, now + DELAY_BASE].map(|at| state.decide(sizes, at));
+            let later = now + DELAY_BASE;
+            let checks = [(false, now), (false, later), (true, later)];
+            let found = checks.map(|(is_quiet, at)| state.decide(sizes, is_quiet, at));
             assert_eq!(found, expected, "{garbage} {room}");
         }
     }

@@ -20,7 +20,7 @@ const TARGET_DIVISOR: u64 = 8;
 /// Given the space, snapshots write at most this many bytes per logged byte.
 const AMPLIFICATION: u64 = 2;
 /// The interval need not exceed this multiple of the snapshot's own file.
-const INTERVAL_FILES: u64 = 2;
+const INTERVAL_FILES: u64 = 4;
 /// A node may count on its files plus the free space, divided by this, whatever else the disk holds.
 const SHARE_DIVISOR_MAX: u64 = 16;
 /// Multiples of the target size up to which the log is kept: for readers, for a member that is
@@ -31,7 +31,7 @@ pub const SLOW_MEMBER: u64 = 6;
 /// The same for an absent member, if the snapshot has attachments.
 pub const ABSENT: u64 = 2;
 /// A [`short_interval`] is at least this size, and the attachments' size divided by the divisor.
-const SHORT_INTERVAL_MIN: u64 = 128 << 20;
+pub const SHORT_INTERVAL_MIN: u64 = 128 << 20;
 const SHORT_INTERVAL_DIVISOR: u64 = 16;
 /// Attachments may fill the disk, so the log must then fit into the available space divided by this.
 const LOG_SHARE_DIVISOR: u64 = 4;
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn attachments_extend_retention_but_hardly_the_interval() {
         let ample = Limits::new(1, 80, 8000, 90_000);
-        assert_eq!((ample.target, ample.extension), (10, 160));
+        assert_eq!((ample.target, ample.extension), (10, 320));
         assert!(ample.bytes(ABSENT) >= 8080 / 4);
         assert!(2 * 80 + Limits::new(1, 80, 8000, 900).bytes(SLOW_MEMBER) <= 900);
     }
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn a_small_file_with_attachments_shortens_only_the_default_interval() {
         for (max, file, attached, expected) in [
-            (1024, 70, 2000, Some(140)),
+            (1024, 70, 2000, Some(280)),
             (1024, 1, 10, Some(128)),
             (1024, 1, 8000, Some(500)),
             (1024, 600, 2000, None),

@@ -29,6 +29,8 @@ const RETRY_MS: u64 = 1000;
 const LEFTOVER_MS: u64 = 300_000;
 const CHUNK_BYTES_MAX: u64 = 1 << 20;
 const RECORDS_PER_STEP: usize = 768;
+/// An urgent job takes this many steps at once, to keep up with the many writes in between.
+const URGENT_STEPS: usize = 4;
 /// The unit in which a chunk with a bad sector is read again.
 const BLOCK_BYTES: usize = 4096;
 
@@ -49,7 +51,7 @@ impl Cleaner {
     pub fn step(&mut self, env: &Env, engine: &mut Engine, space: &Space) -> bool {
         let mut has_ended = false;
         if let Some(job) = &mut self.job {
-            match job.step(env, engine) {
+            match job.advance(env, engine) {
                 Ok(Progress::More) => return true,
                 Ok(Progress::Waiting) => return false,
                 Ok(Progress::Done) => {
@@ -142,6 +144,17 @@ struct Job {
 }
 
 impl Job {
+    fn advance(&mut self, env: &Env, engine: &mut Engine) -> io::Result<Progress> {
+        let steps = if self.is_urgent { URGENT_STEPS } else { 1 };
+        for _ in 0..steps {
+            match self.step(env, engine)? {
+                Progress::More => {}
+                progress => return Ok(progress),
+            }
+        }
+        Ok(Progress::More)
+    }
+
     fn step(&mut self, env: &Env, engine: &mut Engine) -> io::Result<Progress> {
         if let Some(writer) = &mut self.writer {
             match writer.poll(env).transpose()? {
