@@ -1,12 +1,12 @@
 //! Chooses the segments to clean.
 
 /// Cleaning starts when segments are this large relative to their live bytes. With uniform
-/// overwrites, it then copies about 1.1 bytes per spilled byte.
-const SIZE_PERCENT: u64 = 136;
+/// overwrites, it then copies about 1.2 bytes per spilled byte.
+const SIZE_PERCENT: u64 = 133;
 /// The same on a nearly full disk.
 const TIGHT_SIZE_PERCENT: u64 = 110;
 /// Above this size, cleaning does not yield to the log.
-const URGENT_SIZE_PERCENT: u64 = 140;
+const URGENT_SIZE_PERCENT: u64 = 142;
 /// The disk is nearly full if it has room for fewer segments.
 const TIGHT_SEGMENTS: u64 = 6;
 /// Small segments are merged once there are twice this many. This many of the largest are left
