@@ -61,6 +61,13 @@ impl Snapshots {
             if old == new {
                 continue;
             }
+            if old.is_none() && stored.attached_bytes() > 0 {
+                tracing::info!(
+                    "keeping {} bytes of segments so that a flush can be undone, until \
+                     'raft-log-undo-seconds' have passed or the space is needed",
+                    stored.attached_bytes()
+                );
+            }
             if let Some(old) = old {
                 self.discard(&old).await;
             }

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Stats {
     /// The size of all segments, including those that only snapshots use.
     pub disk_bytes: u64,
-    /// The live bytes that the settings and the disk allow, or 0 if no limit is known.
-    pub capacity_bytes: u64,
+    /// The live bytes that the disk allows, if that is known.
+    pub disk_capacity_bytes: Option<u64>,
+    /// The room for new segments.
+    pub free_bytes: u64,
     /// Reads of single values, including the synchronous ones.
     pub reads: u64,
     pub read_bytes: u64,

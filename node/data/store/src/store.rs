@@ -52,7 +52,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    pub(crate) fn capacity(&self) -> Option<u64> {
+    pub fn capacity(&self) -> Option<u64> {
         (self.capacity_bytes > 0).then_some(self.capacity_bytes)
     }
 }
@@ -345,10 +345,10 @@ impl Store {
     }
 
     pub fn stats(&self) -> Stats {
-        let limits = [self.settings.capacity(), self.space.capacity_bytes()];
         Stats {
             disk_bytes: self.env.dir.disk_bytes(),
-            capacity_bytes: limits.into_iter().flatten().min().unwrap_or(0),
+            disk_capacity_bytes: self.space.capacity_bytes(),
+            free_bytes: self.space.free_bytes(&self.env),
             ..self.env.counters.load()
         }
     }

@@ -420,6 +420,7 @@ fn a_replica_with_a_full_disk_applies_the_deletions_that_free_it() {
         apply(&mut node, &["SET", &n.to_string(), &value(n)]);
     }
     node.until(|it| it.t.ex.core.tier.is_disk_full());
+    assert!(node.stats().capacity_bytes >= node.stats().live_bytes);
     apply(&mut node, &["FLUSHALL"]);
     node.until(|it| it.stats().disk_bytes == 0);
     assert_eq!(node.t.ex.core.engine.dbsize(0), 0);

@@ -40,6 +40,8 @@ impl Executor {
         let (keys, census) = (engine.tier_stats(), engine.census());
         let store = tier.store().map(|it| it.stats()).unwrap_or_default();
         let waiting = self.fetches.waiters.len() + self.core.postponed.parked_len(Wait::Spill);
+        let limits = [tier.settings.capacity(), store.disk_capacity_bytes];
+        let capacity = limits.into_iter().flatten().min();
         TierStats {
             enabled: tier.is_enabled,
             state: tier.state(),
@@ -48,7 +50,8 @@ impl Executor {
             cold_bytes: keys.cold_bytes,
             live_bytes: keys.live_bytes(),
             disk_bytes: store.disk_bytes,
-            capacity_bytes: store.capacity_bytes,
+            // Stored values stay when a limit falls, and 0 would mean that there is none.
+            capacity_bytes: capacity.map_or(0, |it| it.max(keys.live_bytes()).max(1)),
             segments: engine.segments().count() as u64,
             resident_small_bytes: census.small_bytes,
             resident_large_bytes: census.large_bytes,
