@@ -15,22 +15,25 @@
 //! CLUSTER EXPORTHELDSLOTS name file     writes the keys to an RDB file in the node's directory
 //! ```
 
+use crate::blocking::run_blocking;
 use crate::cluster::{ShardError, refused};
 use crate::durable::waiters::Waiters;
 use crate::membership::slot_records::{COMMIT_LIMIT, commit, outcome};
 use crate::peers::directory::Directory;
 use bytes::Bytes;
 use holdfast_cluster_bus as bus;
+use holdfast_engine::SnapshotId;
 pub use holdfast_executor::core::served::claimed;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::migration::held::{DropStep, Held, Reason};
 use holdfast_executor::requests::{AbortHeldExport, BeginHeldExport, DropForeign, StepHeldExport};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
-use holdfast_raft_log::disk::{Disk, OpenMode};
-use holdfast_rdb::RdbVersion;
+use holdfast_raft_log::disk::{Disk, DiskFile, OpenMode};
+use holdfast_rdb::{Packer, RdbVersion};
 use holdfast_resp::{Proto, write};
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::SlotRecord;
+use holdfast_store::flatten::{Flattener, Options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -416,6 +419,10 @@ async fn export(cx: &HeldContext, held: &Held, path: &Path) -> std::io::Result<(
     written.map(drop)
 }
 
+fn gone(error: ExecutorGone) -> std::io::Error {
+    std::io::Error::other(error.to_string())
+}
+
 /// Writes the RDB file. Returns `Ok(false)` if `version` cannot represent one of the keys.
 async fn write_file(
     cx: &HeldContext,
@@ -423,34 +430,67 @@ async fn write_file(
     path: &Path,
     version: RdbVersion,
 ) -> std::io::Result<bool> {
-    let gone = |error: ExecutorGone| std::io::Error::other(error.to_string());
     let file = cx.disk.open(path, OpenMode::CreateNew).await?;
     let begun = cx
         .executor
         .run(BeginHeldExport(held.slots.clone(), version));
     let begun = begun.await.map_err(gone)?;
     let id = begun.ok_or_else(|| std::io::Error::other(LOADING))?;
-    let mut offset = 0;
+    let written = write_keys(cx, id, version, &*file).await;
+    if written.is_err() {
+        // If the executor has exited, there is no export to abort.
+        let _ = cx.executor.run(AbortHeldExport(id)).await;
+        return written;
+    }
+    file.sync().await?;
+    if let Some(dir) = path.parent() {
+        cx.disk.sync_dir(dir).await?;
+    }
+    written
+}
+
+/// Writes the output of a running export. Another thread reads its cold values.
+async fn write_keys(
+    cx: &HeldContext,
+    id: SnapshotId,
+    version: RdbVersion,
+    file: &dyn DiskFile,
+) -> std::io::Result<bool> {
+    let memory = (cx.executor).read(|ex| (ex.core.engine.entry_bytes() as u64, ex.export_charge()));
+    let (memory_bytes, mut references) = memory.await.map_err(gone)?;
+    let mut flattener = Flattener::new(Options {
+        version,
+        memory_bytes,
+        ..Options::default()
+    });
+    let (mut packer, mut offset) = (Packer::new(true), 0);
     loop {
         let step = cx.executor.run(StepHeldExport(id)).await;
-        let Some((bytes, done)) = step.map_err(gone)? else {
+        let Some((drafts, done)) = step.map_err(gone)? else {
             let why = cx
                 .executor
                 .read(move |ex| ex.core.engine.snapshot_failure(id));
             return Err(std::io::Error::other(why.await.map_err(gone)?));
         };
-        let len = bytes.len() as u64;
-        if let Err(error) = file.write_at(offset, bytes.into()).await {
-            // If the executor has exited, there is no export to abort.
-            let _ = cx.executor.run(AbortHeldExport(id)).await;
-            return Err(error);
-        }
-        offset += len;
-        if let Some(complete) = done {
-            file.sync().await?;
-            if let Some(dir) = path.parent() {
-                cx.disk.sync_dir(dir).await?;
+        for draft in drafts {
+            flattener.feed(draft);
+            references.resize(flattener.memory_bytes());
+            loop {
+                let work = move || -> std::io::Result<_> {
+                    let bytes = flattener.poll()?.map(|it| packer.pack(it));
+                    Ok((bytes, (flattener, packer)))
+                };
+                let (bytes, returned) = run_blocking(work).await?;
+                (flattener, packer) = returned;
+                let Some(bytes) = bytes else { break };
+                let len = bytes.len() as u64;
+                file.write_at(offset, bytes.into()).await?;
+                offset += len;
             }
+        }
+        if let Some(complete) = done {
+            let checksum = packer.seal().to_vec();
+            file.write_at(offset, checksum.into()).await?;
             return Ok(complete);
         }
     }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use holdfast_engine::TypeLimits;
 use holdfast_engine::tier::{Handle, ReadError};
 use holdfast_rdb::{Draft, RdbVersion, RdbWriter};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -67,6 +68,15 @@ pub struct Flattener {
     options: Options,
     backlog: Backlog,
     omitted: u64,
+    ready: VecDeque<Draft>,
+    gap: Option<OpenGap>,
+}
+
+/// A [`Gap`](holdfast_rdb::Gap) that is being filled.
+struct OpenGap {
+    db: u32,
+    is_last: bool,
+    after: Draft,
 }
 
 impl Flattener {
@@ -75,6 +85,8 @@ impl Flattener {
             options,
             backlog: Backlog::new(options.memory_bytes),
             omitted: 0,
+            ready: VecDeque::new(),
+            gap: None,
         }
     }
 
@@ -89,40 +101,66 @@ impl Flattener {
     /// Fails if `out` does, or if a value cannot be read. The file must then be discarded.
     pub fn write(
         &mut self,
-        mut draft: Draft,
+        draft: Draft,
         mut out: impl FnMut(Draft) -> io::Result<()>,
     ) -> io::Result<()> {
-        if let Some(gap) = draft.take_gap() {
-            out(gap.before)?;
-            let keeps_keys = self.options.salvages || !self.options.hides_keys;
-            for it in gap.cold {
-                let reference = Reference {
-                    key: if keeps_keys { it.key } else { Box::default() },
-                    offset: it.cold.offset,
-                    len: it.cold.len,
-                    db: it.db,
-                    expire_at_ms: it.expire_at_ms,
-                    access: it.access,
-                };
-                let segment = it.cold.segment;
-                self.backlog
-                    .push(segment.id(), || Arc::new(segment), reference);
+        self.feed(draft);
+        while let Some(draft) = self.poll()? {
+            out(draft)?;
+        }
+        Ok(())
+    }
+
+    /// Accepts the next draft, once [`Self::poll`] has returned `None`. Performs no I/O.
+    pub fn feed(&mut self, mut draft: Draft) {
+        assert!(self.gap.is_none(), "the previous draft is unfinished");
+        let Some(gap) = draft.take_gap() else {
+            return self.ready.push_back(draft);
+        };
+        self.ready.push_back(gap.before);
+        let keeps_keys = self.options.salvages || !self.options.hides_keys;
+        for it in gap.cold {
+            let reference = Reference {
+                key: if keeps_keys { it.key } else { Box::default() },
+                offset: it.cold.offset,
+                len: it.cold.len,
+                db: it.db,
+                expire_at_ms: it.expire_at_ms,
+                access: it.access,
+            };
+            let segment = it.cold.segment;
+            self.backlog
+                .push(segment.id(), || Arc::new(segment), reference);
+        }
+        self.gap = Some(OpenGap {
+            db: gap.db.unwrap_or(0),
+            is_last: gap.is_last,
+            after: draft,
+        });
+    }
+
+    /// Returns the next output, or `None` if that needs another draft.
+    ///
+    /// # Errors
+    /// Fails if a value cannot be read. The file must then be discarded.
+    pub fn poll(&mut self) -> io::Result<Option<Draft>> {
+        while self.ready.is_empty()
+            && let Some(gap) = self.gap.take()
+        {
+            let mut writer = RdbWriter::fragment(self.options.version, self.options.compress);
+            writer.set_stream_limits(&self.options.limits);
+            let span = self.backlog.take_span(gap.is_last);
+            if let Some(span) = &span {
+                self.write_span(span, &mut writer)?;
             }
-            loop {
-                let mut writer = RdbWriter::fragment(self.options.version, self.options.compress);
-                writer.set_stream_limits(&self.options.limits);
-                let span = self.backlog.take_span(gap.is_last);
-                if let Some(span) = &span {
-                    self.write_span(span, &mut writer)?;
-                }
-                // Without a span, this keeps a replica from timing out while references collect.
-                writer.select_db(gap.db.unwrap_or(0));
-                while writer.ready_bytes() > 0 {
-                    out(writer.take_draft())?;
-                }
-                if span.is_none() {
-                    break;
-                }
+            // Without a span, this keeps a replica from timing out while references collect.
+            writer.select_db(gap.db);
+            while writer.ready_bytes() > 0 {
+                self.ready.push_back(writer.take_draft());
+            }
+            if span.is_some() {
+                self.gap = Some(gap);
+                continue;
             }
             if gap.is_last && self.omitted > 0 {
                 let count = self.omitted;
@@ -131,8 +169,9 @@ impl Flattener {
                      'holdfast check-rdb' lists up to {LISTED_MAX} of them"
                 );
             }
+            self.ready.push_back(gap.after);
         }
-        out(draft)
+        Ok(self.ready.pop_front())
     }
 
     fn write_span(&mut self, span: &Span, writer: &mut RdbWriter) -> io::Result<()> {

@@ -8,7 +8,7 @@ use holdfast_engine::sha1::sha1;
 use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log::batch_sizes::varied;
-use holdfast_rdb::RdbSink;
+use holdfast_rdb::{ColdMode, Draft, RdbSink, RdbWriter};
 use holdfast_shard::replica::RecordId;
 
 /// Maximum number of keys visited per export step.
@@ -116,22 +116,20 @@ pub(crate) fn begin_held_export(
     slots: &SlotRanges,
     mut sink: RdbSink,
 ) -> Option<SnapshotId> {
+    sink.cold = ColdMode::Export;
     sink.writer.set_reserve(core.host.snapshot_reserve());
     let slots = SlotFilter::Only(slots.to_set());
     let is_whole = core.shard.journal.is_whole();
     is_whole.then(|| core.engine.snapshot_begin(slots, Box::new(sink)))
 }
 
-/// Returns the next bytes of an export and, with the last bytes, whether all keys were written.
+/// Returns the next drafts of an export and, with the last ones, whether all keys were written.
 /// Returns `None` if the snapshot no longer exists.
-pub(crate) fn export_held_step(core: &mut Core, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
-    // Each cold value takes a blocking read.
-    let keys = if core.engine.has_cold() {
-        1
-    } else {
-        varied(STEP_KEYS, 1)
-    };
-    let done = match core.engine.snapshot_step(id, keys) {
+pub(crate) fn export_held_step(
+    core: &mut Core,
+    id: SnapshotId,
+) -> Option<(Vec<Draft>, Option<bool>)> {
+    let done = match core.engine.snapshot_step(id, varied(STEP_KEYS, 1)) {
         SnapshotProgress::More => false,
         SnapshotProgress::Done => true,
         SnapshotProgress::Unknown => return None,
@@ -141,7 +139,12 @@ pub(crate) fn export_held_step(core: &mut Core, id: SnapshotId) -> Option<(Vec<u
         let mut sink = sink.downcast::<RdbSink>().ok()?;
         sink.writer.finish();
         let complete = sink.writer.refused().is_none();
-        return Some((sink.writer.take(), Some(complete)));
+        return Some((take_drafts(&mut sink.writer), Some(complete)));
     }
-    Some((sink_of(&mut core.engine, id)?.writer.take(), None))
+    let sink = sink_of(&mut core.engine, id)?;
+    Some((take_drafts(&mut sink.writer), None))
+}
+
+fn take_drafts(writer: &mut RdbWriter) -> Vec<Draft> {
+    std::iter::from_fn(|| (writer.ready_bytes() > 0).then(|| writer.take_draft())).collect()
 }

@@ -12,7 +12,7 @@ use crate::migration::slots::Proposed;
 use crate::migration::stream::KeyForm;
 use holdfast_engine::SnapshotId;
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
-use holdfast_rdb::{RdbSink, RdbVersion};
+use holdfast_rdb::{Draft, RdbSink, RdbVersion};
 use holdfast_resp::write;
 use holdfast_slot_migration::{ImportNotice, LinkMessage, SlotError, SlotRecord};
 use std::sync::Arc;
@@ -111,7 +111,7 @@ requests! { ex:
         sink.writer.aux("valkey-ver", made_by);
         begin_held_export(&mut ex.core, &slots, sink)
     }
-    StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { export_held_step(&mut ex.core, id) }
+    StepHeldExport(id: SnapshotId) -> Option<(Vec<Draft>, Option<bool>)> { export_held_step(&mut ex.core, id) }
     AbortHeldExport(id: SnapshotId) -> () { ex.core.engine.snapshot_abort(id); }
     LoseSlots(slots: SlotSet) -> () { super::lose_slots(ex, slots) }
     ProposeByCommand(record: SlotRecord) -> Result<Proposed, String> { super::propose_by_command(ex, record) }

@@ -265,6 +265,28 @@ fn a_slot_larger_than_memory_moves_between_durable_shards() {
 }
 
 #[test]
+fn held_slots_are_exported_without_blocking_reads() {
+    let (mut cluster, nodes) = crate::lost_shards::primaries(1);
+    let mut client = cluster.client(nodes[0]);
+    client.ok(&format!("CONFIG SET {TIERED}"));
+    wait_tiering(&mut client);
+    fill(&mut client, 5000);
+    let digest = client.ask("DEBUG DIGEST");
+    spill(&mut client);
+    client.ok(&format!("CLUSTER DELSLOTS {}", slot_of(b"t")));
+    let held = crate::migration::flat(&client.run("CLUSTER GETHELDSLOTS"));
+    client.ok(&format!("CLUSTER EXPORTHELDSLOTS {} held.rdb", held[1]));
+    assert_eq!(figure(&mut client, "sync_reads"), 0);
+
+    let reader = cluster.add_node(&["cluster-enabled no", "dbfilename held.rdb"]);
+    fs::create_dir_all(cluster.node_dir(reader)).unwrap();
+    let [from, to] = [nodes[0], reader].map(|it| cluster.node_dir(it).join("held.rdb"));
+    fs::copy(from, to).unwrap();
+    cluster.start(reader);
+    assert_eq!(cluster.client(reader).ask("DEBUG DIGEST"), digest);
+}
+
+#[test]
 fn a_backup_is_restored_into_less_memory() {
     let mut cluster = Cluster::steady();
     let nodes = [(); 2].map(|()| server(&mut cluster, &[TIERED, SMALL, DURABLE]));
