@@ -137,6 +137,14 @@ fn estimated_load(core: &Core) -> Duration {
     load_time(core.engine.stored_len(), data_bytes)
 }
 
+/// Returns the unused capacity for cold values, which shrinks as the log grows. Exporting such values
+/// is slow, and another attempt would be no faster, so the log may borrow this space.
+fn spare_tier_bytes(core: &Core) -> u64 {
+    let store = core.tier.store().filter(|_| core.engine.has_cold());
+    let stats = store.map(|it| it.stats());
+    stats.map_or(0, |it| it.capacity_bytes.saturating_sub(it.disk_bytes))
+}
+
 /// Manages the snapshots of a durable shard. At most one full snapshot runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
@@ -343,7 +351,10 @@ impl Snapshots {
         let (now_ms, position) = (core.now.mono_ms(), core.shard.journal.position());
         let is_late = |snapshot: &ShardSnapshot| {
             let taken_ms = now_ms.saturating_sub(snapshot.begun_ms);
-            taken_ms > SNAPSHOT_WAIT_MS && position > snapshot.waits_upto && !snapshot.finished
+            taken_ms > SNAPSHOT_WAIT_MS
+                && position > snapshot.waits_upto
+                && !snapshot.finished
+                && position.0 - snapshot.position.0 > spare_tier_bytes(core)
         };
         self.running.as_ref().is_some_and(is_late)
     }
