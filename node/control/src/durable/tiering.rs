@@ -48,6 +48,7 @@ impl Loading {
     }
 
     /// Spills until memory is within its limit. If that is impossible, the load continues regardless.
+    /// There is no timeout: the load needs the same disk, and would otherwise run out of memory.
     pub(super) async fn make_room(&mut self) {
         let now_ms = self.began.elapsed().as_millis() as u64;
         if let Some(store) = &mut self.store

@@ -29,7 +29,7 @@ const SNAPSHOT_TIME: Duration = Duration::from_millis(500);
 pub async fn run(world: &World) -> Result<(), String> {
     let mut rng = Rng::new(world.plan.seed).derive("segment rot", 0);
     let clients = Clients::new(world.clone(), rng.derive("clients", 0));
-    // A new node that has lost its upgrade stage counts as upgraded, and so do those that join it.
+    // If a new node loses its upgrade stage, it and the nodes that join it wait for finalization.
     for machine in world.plan.data_machines() {
         let state = |it: &mut Executor| it.core.tier.state();
         if let Some(TierState::WaitingForUpgrade) = world.machine(machine).look(state).await {

@@ -1,6 +1,6 @@
 //! Serves a key file and its segments as one standard RDB file, which is never stored.
 //!
-//! Its length takes a pass over the key file. Its bytes are produced as the reader asks for them,
+//! Its length is computed by scanning the key file. Its bytes are produced on demand,
 //! and from the start again if the reader goes back by more than one request.
 
 use super::snapshots::Mask;
