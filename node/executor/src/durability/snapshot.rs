@@ -142,7 +142,8 @@ fn estimated_load(core: &Core) -> Duration {
 fn spare_tier_bytes(core: &Core) -> u64 {
     let store = core.tier.store().filter(|_| core.engine.has_cold());
     let stats = store.map(|it| it.stats());
-    stats.map_or(0, |it| it.capacity_bytes.saturating_sub(it.disk_bytes))
+    let spare = stats.and_then(|it| it.disk_capacity_bytes?.checked_sub(it.disk_bytes));
+    spare.unwrap_or(0)
 }
 
 /// Manages the snapshots of a durable shard. At most one full snapshot runs at a time.
