@@ -58,8 +58,8 @@ def _panel(series: dict[str, Points], end_s: float, colors: dict[str, str]) -> I
         color = colors.get(subject, COLORS[row * 3 % len(COLORS)])
         line = " ".join(f"{x(at):.0f},{y(value):.1f}" for at, value in points)
         yield f'<polyline points="{line}" fill="none" stroke="{color}"/>'
-        yield f'<path d="M{PLOT_WIDTH + 10} {row * 16 + 6}h14" stroke="{color}" stroke-width="3"/>'
-        yield _text(PLOT_WIDTH + 30, row * 16 + 10, subject)
+        yield f'<path d="M{PLOT_WIDTH + 10} {row * 13 + 6}h14" stroke="{color}" stroke-width="3"/>'
+        yield _text(PLOT_WIDTH + 30, row * 13 + 10, subject)
 
 
 def draw(samples: Samples) -> str:

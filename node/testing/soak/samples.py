@@ -46,6 +46,9 @@ def _resources(process: Process) -> Iterator[Row]:
         yield "descriptors", process.name, usage[1]
     if process.directory.exists():
         yield "disk_mib", process.name, _disk_bytes(process.directory) / MIB
+    # The log is larger than the segments, and could hide their growth.
+    if segments := list(process.directory.glob("raft/*/attachments")):
+        yield "disk_mib", f"{process.name}/cold", sum(map(_disk_bytes, segments)) / MIB
 
 
 def _latencies(traffic: Traffic) -> Iterator[Row]:
