@@ -70,6 +70,14 @@ pub fn proc_field(file: &str, name: &str) -> Option<String> {
     Some(value.trim().to_owned())
 }
 
+/// Returns the available space on the disk of the output directory.
+pub fn free_disk_bytes() -> f64 {
+    let line = output("stat", &["-f", "-c", "%a %S", "."]).expect("`stat` runs");
+    line.split(' ')
+        .map(|it| it.parse::<f64>().expect("a number"))
+        .product()
+}
+
 /// The first line that a successful command prints when run in the output directory.
 fn output(program: &str, args: &[&str]) -> Option<String> {
     let dir = super::output_dir();

@@ -1,5 +1,7 @@
 //! One server with the data set, and its configuration.
 
+use std::fs::File;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +20,8 @@ use crate::support::{file_bytes, preload, progress, setting, until};
 
 pub const PLAIN: &[&str] = &[];
 pub const DURABLE: &[&str] = &["durability quorum"];
+pub const READ_DELAY: Duration = Duration::from_millis(1);
+const DELAY_SWITCH: &str = "delay-switch";
 
 /// Adds a Holdfast node with the directives `mode`.
 pub fn add(cluster: &mut Cluster, program: PathBuf, mode: &[&str], is_tiered: bool) -> NodeRef {
@@ -55,10 +59,28 @@ impl Node {
         node
     }
 
-    pub fn on_slow_disk(latency: Duration) -> Node {
+    /// Starts a plain, tiered node that supports [`Node::delay_reads`].
+    pub fn with_read_delay() -> Node {
         let node = Node::new(holdfast_server(), PLAIN, true);
-        let command = node.cluster.command(node.id);
-        node.start_with(command, include_str!("slow_reads.c"), &[("READ", latency)])
+        let switch = node.cluster.dir().join(DELAY_SWITCH);
+        std::fs::write(&switch, [0_u8]).expect("create the switch");
+        let mut command = node.cluster.command(node.id);
+        command.env("DELAY_SWITCH", switch);
+        node.start_with(
+            command,
+            include_str!("slow_reads.c"),
+            &[("READ", READ_DELAY)],
+        )
+    }
+
+    pub fn delay_reads(&self, is_delayed: bool) {
+        // The server has mapped the file, so it must not be truncated.
+        let switch = File::options()
+            .write(true)
+            .open(self.cluster.dir().join(DELAY_SWITCH));
+        switch
+            .and_then(|mut it| it.write_all(&[u8::from(is_delayed)]))
+            .expect("set the switch");
     }
 
     /// Starts Kvrocks. Its block cache and its two write buffers add up to Holdfast's `maxmemory`.
@@ -90,7 +112,7 @@ impl Node {
         // Kvrocks takes its configuration file as an option.
         let mut command = Command::new(kvrocks());
         command.arg("-c").args(cluster.command(id).get_args());
-        let log = std::fs::File::create(cluster.node_dir(id).with_extension("log"));
+        let log = File::create(cluster.node_dir(id).with_extension("log"));
         command.stdout(log.expect("a log file"));
         Node { cluster, id }.start_with(command, include_str!("direct_reads.c"), &[])
     }

@@ -1,12 +1,15 @@
 /* Preloaded into a server, this delays each Linux AIO request and each `pread` by READ_NS. As on a
- * real disk, submitting does not block, and requests overlap. */
+ * real disk, submitting does not block, and requests overlap. The delay applies while the first
+ * byte of the file $DELAY_SWITCH is not 0. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/aio_abi.h>
 #include <pthread.h>
 #include <stdarg.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -19,6 +22,12 @@ struct request { struct timespec due; long context; struct iocb block; };
 static long (*_Atomic real_syscall)(long, ...);
 /* A pipe of requests. */
 static int queue[2];
+static const volatile char *is_delayed = "";
+
+__attribute__((constructor)) static void map_switch(void) {
+    is_delayed = mmap(NULL, 1, PROT_READ, MAP_SHARED, open(getenv("DELAY_SWITCH"), O_RDONLY), 0);
+    if (is_delayed == MAP_FAILED) abort();
+}
 
 static struct timespec due(void) {
     struct timespec now;
@@ -53,7 +62,7 @@ long syscall(long number, ...) {
     for (int at = 0; at < 6; at++) args[at] = va_arg(rest, long);
     va_end(rest);
     if (!real_syscall) real_syscall = dlsym(RTLD_NEXT, "syscall");
-    if (number != SYS_io_submit)
+    if (number != SYS_io_submit || !*is_delayed)
         return real_syscall(number, args[0], args[1], args[2], args[3], args[4], args[5]);
 
     static pthread_once_t once = PTHREAD_ONCE_INIT;
@@ -66,6 +75,6 @@ long syscall(long number, ...) {
 }
 
 ssize_t pread64(int fd, void *out, size_t len, off64_t offset) {
-    await(due());
+    if (*is_delayed) await(due());
     return syscall(SYS_pread64, fd, out, len, offset);
 }
