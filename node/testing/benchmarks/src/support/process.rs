@@ -31,10 +31,15 @@ pub fn disk_bytes(pid: u32) -> [f64; 2] {
 
 /// Waits until background work such as a snapshot has ended.
 pub fn wait_idle(pid: u32) {
+    wait_idle_for(pid, Duration::from_millis(500));
+}
+
+/// Waits until the process has been nearly idle for `time`.
+pub fn wait_idle_for(pid: u32, time: Duration) {
     super::until(|| {
         let (cpu, written) = (cpu_time(pid), disk_bytes(pid)[1]);
-        std::thread::sleep(Duration::from_millis(500));
-        cpu_time(pid) - cpu < Duration::from_millis(50) && disk_bytes(pid)[1] - written < 1e6
+        std::thread::sleep(time);
+        cpu_time(pid) - cpu < time / 10 && disk_bytes(pid)[1] - written < 1e6
     });
 }
 

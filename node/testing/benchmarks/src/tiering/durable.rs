@@ -1,6 +1,6 @@
 //! Restarts, overwrites and catch-up of durable nodes.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::node::{self, DURABLE, Node};
 use super::{
@@ -8,7 +8,7 @@ use super::{
     hot_keys, keys, medians, memory_bytes, table, work,
 };
 use crate::support::load::counted;
-use crate::support::process::{cpu_time, disk_bytes, wait_idle};
+use crate::support::process::{cpu_time, disk_bytes, wait_idle_for};
 use crate::support::report::{CPU, Metric, RATE, Report};
 use crate::support::servers::{holdfast_server, take_snapshot};
 use crate::support::{is_case_wanted, is_wanted, progress, until};
@@ -80,29 +80,31 @@ fn compare_restart(report: &mut Report, ours: [f64; 4]) {
     );
 }
 
-fn writes(node: &Node, fill_peak_mb: f64) -> [f64; 6] {
+fn writes(node: &Node, fill_peak_mb: f64) -> [f64; 7] {
     // Includes the cleaning or compaction that outlasts the load.
     let pass = |requests: u64| {
         progress(&format!("overwriting {requests} keys"));
         let result = node.run(counted(CLIENTS, 16, requests), &work(&[("set", 1)], keys()));
-        wait_idle(node.pid());
+        // The snapshot that frees cleaned segments starts after a pause.
+        wait_idle_for(node.pid(), Duration::from_secs(2));
         (result, cpu_time(node.pid()), disk_bytes(node.pid())[1])
     };
     // The first pass accumulates garbage.
     let (_, cpu_before, written_before) = pass(keys());
     let requests = (keys() / 2).min(5_000_000);
-    let (result, cpu, written) = pass(requests);
+    let ((result, cpu, written), peak_ratio) = node.with_peak_disk_ratio(|| pass(requests));
     [
         result.per_second(),
         result.outcome.per_command_us(cpu - cpu_before),
         (written - written_before) / (requests * (KEY_BYTES + VALUE_BYTES)) as f64,
         node.figure("ext_storage", "ext_storage_disk_bytes") / data_bytes(),
         node.disk_ratio(),
+        peak_ratio,
         node.peak_mb().max(fill_peak_mb),
     ]
 }
 
-fn compare_writes(report: &mut Report, ours: [f64; 6]) {
+fn compare_writes(report: &mut Report, ours: [f64; 7]) {
     let mut columns = vec![ours];
     if is_case_wanted("Kvrocks") && fits_on_disk("overwrites in Kvrocks", 2.6) {
         let node = Node::kvrocks(true);
@@ -121,8 +123,9 @@ fn compare_writes(report: &mut Report, ours: [f64; 6]) {
         RATE,
         CPU,
         Metric("bytes written", "ratio"),
-        Metric("size of the segments", "ratio"),
-        Metric("size of all files", "ratio"),
+        Metric("size of the segments at rest", "ratio"),
+        Metric("size of all files at rest", "ratio"),
+        Metric("peak size of all files", "ratio"),
         PEAK,
     ];
     report.rows("pipeline depth 16", metrics, &columns);

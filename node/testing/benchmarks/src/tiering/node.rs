@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use holdfast_bench::plan::{Load, Work};
@@ -182,6 +183,23 @@ impl Node {
     /// Returns the size of all files per byte of keys and values.
     pub fn disk_ratio(&self) -> f64 {
         file_bytes(self.cluster.node_dir(self.id)) as f64 / data_bytes()
+    }
+
+    /// Returns the result of `task`, and the highest [`Node::disk_ratio`] while it ran.
+    pub fn with_peak_disk_ratio<T>(&self, task: impl FnOnce() -> T) -> (T, f64) {
+        const INTERVAL: Duration = Duration::from_millis(250);
+        let dir = self.cluster.node_dir(self.id).to_path_buf();
+        let (running, ended) = mpsc::channel::<()>();
+        let sampler = std::thread::spawn(move || {
+            let mut peak = file_bytes(&dir);
+            while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                peak = peak.max(file_bytes(&dir));
+            }
+            peak as f64 / data_bytes()
+        });
+        let result = task();
+        drop(running);
+        (result, sampler.join().expect("no panic"))
     }
 
     /// Kills the node and drops its files from the page cache. Returns how long it takes to start.
