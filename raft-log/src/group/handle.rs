@@ -369,6 +369,15 @@ impl Group {
             .map_err(|_| ProposeError::Stopped)
     }
 
+    /// Ends `leadership` at once, so that no later proposal of it can commit.
+    pub fn resign(&self, leadership: LeadershipId) {
+        let shared = SharedState::lock(&self.core.shared);
+        if let Some(seat) = shared.seat.as_ref().filter(|seat| seat.id == leadership) {
+            seat.fence.break_off();
+            self.core.wake.notify_one();
+        }
+    }
+
     /// On the leader, returns how many other voters, including witnesses, are known to have the
     /// entry at `index` on disk. Returns 0 on other nodes.
     pub fn copies(&self, index: u64) -> usize {

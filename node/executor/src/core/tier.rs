@@ -107,6 +107,8 @@ pub struct Tier {
     pub(crate) exempt_bytes: u64,
     /// The records whose reads have failed recently.
     pub(crate) unreadable: BTreeSet<RecordId>,
+    /// When an unreadable value may next make this node step down.
+    pub(crate) next_step_down_ms: u64,
     prefetched: Option<Prefetched>,
     next_expiry_ms: u64,
 }

@@ -107,6 +107,10 @@ impl Group {
         Ok(())
     }
 
+    pub fn resign(&self, leadership: LeadershipId) {
+        self.play().follow(None, leadership.term);
+    }
+
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         let (_, leadership) = watch::channel(self.play().leadership);
         leadership

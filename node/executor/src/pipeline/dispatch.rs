@@ -20,9 +20,11 @@ use crate::texts::{
     LOADING, NESTED_MULTI, NESTED_WATCH, NO_LINK, NO_PRIMARY, NO_VOTE, unsupported_command,
 };
 use crate::{
-    blocking, change_stream, forwarding, migration, persistence, replication, search, transactions,
+    blocking, change_stream, forwarding, migration, persistence, replication, search, tiering,
+    transactions,
 };
 use holdfast_engine::spec::Channels;
+use holdfast_engine::tier::UNREADABLE;
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
 use holdfast_resp::{Proto, ReplyWriter, UNCHECKED_BYTES};
 use smallvec::SmallVec;
@@ -512,11 +514,15 @@ impl Executor {
                 let is_cut = call.reply.is_cut();
                 let error = &c.out.buf[start..];
                 let too_long = error.starts_with(REPLY_TOO_LONG);
+                let is_unreadable =
+                    (error.get(1..)).is_some_and(|it| it.starts_with(UNREADABLE.as_bytes()));
                 self.core.stats.fail(entry.id, error);
                 if is_cut {
                     self.core.on_reply_cut(id);
                 } else if too_long && id != ConnId::SCRIPT {
                     close_for_long_reply(&mut self.core, id);
+                } else if is_unreadable {
+                    tiering::on_unreadable(self);
                 }
             }
             Outcome::Block(block) => {

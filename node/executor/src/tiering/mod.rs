@@ -9,6 +9,7 @@ mod stages;
 mod stats;
 
 pub(crate) use debug::debug_command;
+pub(crate) use failures::on_unreadable;
 pub(crate) use fetches::{Fetches, can_start_fetches, finish_fetches, start_fetches};
 pub(crate) use stages::{await_room, waits_for_values};
 pub use stats::TierStats;

@@ -111,7 +111,7 @@ fn segments(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_script_that_meets_a_damaged_value_fails_like_any_other() {
+fn a_script_that_meets_a_damaged_value_is_rolled_back() {
     let mut cluster = Cluster::new().common("ext-storage-enabled yes");
     cluster.add_durable_server();
     let primary = cluster.primary();
@@ -123,10 +123,12 @@ fn a_script_that_meets_a_damaged_value_fails_like_any_other() {
         std::fs::write(path, "damaged").expect("written");
     }
     let script = b"redis.call('INCR', 'a') redis.call('GET', 'cold') redis.call('INCR', 'b')";
-    let reply = words(&client.try_call(&[b"EVAL", script, b"0"]).expect("a reply"));
-    assert!(reply.contains("IOERR"), "{reply}");
-    assert_eq!(client.ask("EXISTS a b"), "1");
-    wait_until("the repair", || words(&client.run("GET cold")) == value(1));
+    // Its outcome may be uncertain.
+    let _ = client.try_call(&[b"EVAL", script, b"0"]);
+    cluster.wait("all or none of the script's writes", |cluster| {
+        let reply = cluster.client(primary).try_run("EXISTS a b");
+        reply.is_ok_and(|it| ["0", "2"].contains(&&*words(&it)))
+    });
 }
 
 #[test]
