@@ -26,6 +26,8 @@ const REST_MS_MIN: u64 = 100;
 /// order, so each step is a sample of what could spill.
 const SAMPLE_INTERVAL_MS: u64 = 5;
 const CENSUS_INTERVAL_MS: u64 = 100;
+/// The census runs on idle nodes, whose caches are cold, so its steps are shorter.
+const CENSUS_DIVISOR: usize = 4;
 /// The revolutions after which a hand has had every chance. The first one may be partial, and the
 /// back hand needs three to age the values.
 const FRONT_REVOLUTIONS: u64 = 2;
@@ -184,7 +186,7 @@ impl Clock {
             sink.spiller.close();
             if env.now_ms >= self.census_at_ms {
                 self.census_at_ms = env.now_ms + CENSUS_INTERVAL_MS;
-                engine.census_step(settings.limits, budget());
+                engine.census_step(settings.limits, budget() / CENSUS_DIVISOR);
             }
         }
         sink.spiller.watch(env, sink.refusal);
