@@ -91,6 +91,8 @@ where
 pub(super) fn read_error(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(libc::EIO | libc::EBADMSG) => io::Error::new(io::ErrorKind::InvalidData, error),
+        #[cfg(target_os = "linux")]
+        Some(libc::EUCLEAN) => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => error,
     }
 }
