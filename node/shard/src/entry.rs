@@ -77,6 +77,8 @@ impl Level {
     pub const FINALIZED: Level = Level(10);
     /// The upgrade from release 1.0 is finalized, so the log may order users and settings.
     pub const SETTINGS: Level = Level(11);
+    /// Entries and snapshots hold the relationship with a standby.
+    pub const STANDBY: Level = Level(11);
     /// The newest level that this version supports.
     pub const NEWEST: Level = Level::SETTINGS;
 }
@@ -256,7 +258,8 @@ impl Entry {
         if needs > knows {
             return Err(EntryError::TooNew { needs, knows });
         }
-        let metadata = Metadata::decode(&mut entry);
+        let metadata =
+            Metadata::decode(&mut entry).map_err(|e| EntryError::Encoding(e.to_string()))?;
         let body = match entry.body {
             Some(journal_entry::Body::Effects(effects)) => Body::Effects(effects),
             Some(journal_entry::Body::Slots(record)) => Body::Record(from_proto(&record)?),

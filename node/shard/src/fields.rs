@@ -28,6 +28,8 @@ pub const AUX_UNREADABLE: &str = "holdfast-unreadable";
 
 /// The auxiliary field with the [settings](crate::settings), in hexadecimal.
 pub const AUX_SETTINGS: &str = "holdfast-settings";
+/// The auxiliary field with the shard's [`Pairing`](holdfast_standby::Pairing), in hexadecimal.
+pub const AUX_PAIRING: &str = "holdfast-pairing";
 
 /// Formats slot ranges like `0-5 7-7`.
 pub fn ranges_to_text(slots: &SlotRanges) -> String {

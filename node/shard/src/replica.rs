@@ -30,6 +30,9 @@
 
 mod clock;
 mod readers;
+mod standby;
+
+pub use standby::ChangeId;
 
 use super::entry::{Body, Entry, EntryError, Level};
 use super::state::{Metadata, ShardState};
@@ -142,6 +145,7 @@ pub struct Replica {
     /// Whether some keys still hold the results of proposals that were never committed.
     is_repairing: bool,
     clock: clock::CommitClock,
+    proposed_change: Option<Box<standby::ProposedChange>>,
 }
 
 /// An encoded entry, ready to be submitted to the Raft group.
@@ -259,6 +263,7 @@ impl Replica {
             skipped: Arc::default(),
             is_repairing: false,
             clock: clock::CommitClock::default(),
+            proposed_change: None,
         }
     }
 
@@ -697,6 +702,7 @@ impl Replica {
                 jumped_from_ms: times.jumped_from_ms,
                 reader: self.next_metadata.reader.take(),
                 settings: std::mem::take(&mut self.next_metadata.settings),
+                standby: self.next_metadata.standby.take(),
                 ..metadata
             },
             ..Entry::new(start.0, body)
@@ -840,6 +846,10 @@ impl Replica {
             _ => None,
         };
         let before = self.last.replace(entry.id());
+        if let Some(change) = &metadata.standby {
+            let time_ms = metadata.time_ms.unwrap_or(0);
+            self.apply_change(entry.id(), time_ms, change, mine.is_some());
+        }
         let covered = self.units.base(entry.id()).index;
         self.state.apply(covered, metadata).map_err(|error| {
             let error = EntryError::Encoding(error);

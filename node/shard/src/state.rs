@@ -18,13 +18,15 @@
 //! Only a field that older members may safely ignore needs no level.
 
 use crate::entry::Level;
-use crate::fields::{AUX_SETTINGS, from_hex, to_hex};
+use crate::fields::{AUX_PAIRING, AUX_SETTINGS, from_hex, to_hex};
 use crate::history::{History, Mark, ReaderNote};
 use crate::origin::Origin;
 use crate::receipts::{self, Table};
 use crate::settings;
 use bytes::Bytes;
+use holdfast_feed::Malformed;
 use holdfast_proto::journal as pb;
+use holdfast_standby::{Change, Pairing, Progress, Wire};
 use std::fmt;
 
 /// The auxiliary field with the external primary that the shard replicates from, in hexadecimal
@@ -46,6 +48,10 @@ pub struct Metadata {
     pub receipts: Bytes,
     /// An encoded change of the [`settings`].
     pub settings: Bytes,
+    /// A change of the pairing. The replica applies it, because it depends on the slots.
+    pub standby: Option<Box<Change>>,
+    /// A mirror's progress, which takes effect atomically with the entry's body.
+    pub mirrored: Option<Progress>,
     /// The commit time. This field and the following ones only serve readers of the log.
     pub time_ms: Option<u64>,
     /// The shard's clock, if it is before the commit time because it was set back.
@@ -70,6 +76,9 @@ impl Metadata {
             settings,
             ..
         } = self;
+        if self.standby.is_some() || self.mirrored.is_some() {
+            return Level::STANDBY;
+        }
         if !settings.is_empty() {
             return Level::SETTINGS;
         }
@@ -91,6 +100,8 @@ impl Metadata {
             causes,
             flushes,
             parts_len,
+            standby,
+            mirrored,
             reader,
         } = self;
         entry.time_ms = time_ms.unwrap_or(0);
@@ -103,11 +114,18 @@ impl Metadata {
         entry.origin = origin.as_ref().map(|it| Origin::to_proto(it.as_ref()));
         entry.receipts = receipts.clone();
         entry.settings = settings.clone();
+        entry.standby = standby
+            .as_ref()
+            .map_or(Bytes::new(), |it| it.encode().into());
+        entry.mirrored = mirrored.map_or(Bytes::new(), |it| it.encode().into());
     }
 
     /// Takes the fields out of an entry's message.
-    pub(crate) fn decode(entry: &mut pb::JournalEntry) -> Metadata {
-        Metadata {
+    pub(crate) fn decode(entry: &mut pb::JournalEntry) -> Result<Metadata, Malformed> {
+        fn optional<T: Wire>(bytes: &[u8]) -> Result<Option<T>, Malformed> {
+            (!bytes.is_empty()).then(|| T::decode(bytes)).transpose()
+        }
+        Ok(Metadata {
             origin: entry.origin.take().map(Origin::from_proto),
             receipts: std::mem::take(&mut entry.receipts),
             settings: std::mem::take(&mut entry.settings),
@@ -118,7 +136,9 @@ impl Metadata {
             flushes: entry.flushes,
             parts_len: entry.parts_len,
             reader: entry.reader.take(),
-        }
+            standby: optional(&entry.standby)?.map(Box::new),
+            mirrored: optional(&entry.mirrored)?,
+        })
     }
 }
 
@@ -143,6 +163,12 @@ impl fmt::Display for Metadata {
         }
         if let Some(ReaderNote { name, reached }) = &self.reader {
             writeln!(f, "The progress of log reader {name:?}: {reached:?}")?;
+        }
+        if let Some(change) = &self.standby {
+            writeln!(f, "A change of the standby relationship: {change:?}")?;
+        }
+        if let Some(progress) = &self.mirrored {
+            writeln!(f, "The progress of this standby: {progress:?}")?;
         }
         match origin {
             None => Ok(()),
@@ -171,6 +197,8 @@ pub struct ShardState {
     /// The replies that forwarding nodes may still ask for.
     pub receipts: Table,
     pub settings: settings::Table,
+    /// The relationship with a shard of another site.
+    pub pairing: Option<Box<Pairing>>,
     /// Absent until an entry is applied, unless the snapshot had one.
     pub history: Option<Box<History>>,
 }
@@ -190,7 +218,12 @@ impl ShardState {
             flushes,
             parts_len: _,
             reader,
+            standby: _,
+            mirrored,
         } = metadata;
+        if let (Some(pairing), Some(progress)) = (&mut self.pairing, mirrored) {
+            pairing.on_progress(progress);
+        }
         if let Some(history) = &mut self.history {
             (history.time_ms, history.clock_ms) = (time_ms, clock_ms);
             if flushes && let Some(time_ms) = time_ms {
@@ -210,13 +243,14 @@ impl ShardState {
     }
 
     /// The names and values of the auxiliary fields that store this state in a snapshot. Default
-    /// values are omitted. The settings come last.
+    /// values are omitted. The fields with secrets come last, where they are masked for readers.
     pub fn snapshot_fields(&self) -> Vec<(&'static str, String)> {
         let ShardState {
             origin,
             receipts,
             settings,
             history,
+            pairing,
         } = self;
         let origin = origin.as_ref().map(|it| (AUX_ORIGIN, to_hex(&it.encode())));
         let receipts = receipts.encode();
@@ -225,7 +259,10 @@ impl ShardState {
             .as_ref()
             .map(|it| (AUX_HISTORY, to_hex(&it.encode())));
         let settings = (settings.sequence > 0).then(|| (AUX_SETTINGS, to_hex(&settings.encode())));
-        [origin, receipts, history, settings]
+        let pairing = pairing
+            .as_ref()
+            .map(|it| (AUX_PAIRING, to_hex(&it.encode())));
+        [origin, receipts, history, pairing, settings]
             .into_iter()
             .flatten()
             .collect()
@@ -241,6 +278,7 @@ impl ShardState {
             receipts,
             settings,
             history,
+            pairing,
         } = self;
         if name == AUX_ORIGIN.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| Origin::decode(&bytes));
@@ -251,6 +289,9 @@ impl ShardState {
         } else if name == AUX_SETTINGS.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| settings::Table::decode(&bytes));
             *settings = decoded.ok_or("invalid users and settings")?;
+        } else if name == AUX_PAIRING.as_bytes() {
+            let decoded = from_hex(value).and_then(|bytes| Pairing::decode(&bytes).ok());
+            *pairing = Some(Box::new(decoded.ok_or("invalid standby relationship")?));
         } else if name == AUX_HISTORY.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| History::decode(&bytes));
             *history = Some(Box::new(

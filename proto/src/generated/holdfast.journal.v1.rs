@@ -44,6 +44,13 @@ pub struct JournalEntry {
     /// defines the encoding.
     #[prost(bytes = "bytes", tag = "18")]
     pub settings: ::prost::bytes::Bytes,
+    /// Level 11, with an `abort` of unit 0: a change of the standby relationship.
+    /// node/data/standby/src/wire.rs defines the encoding of this field and the next.
+    #[prost(bytes = "bytes", tag = "19")]
+    pub standby: ::prost::bytes::Bytes,
+    /// Level 11: how much of its source a standby has after this entry.
+    #[prost(bytes = "bytes", tag = "20")]
+    pub mirrored: ::prost::bytes::Bytes,
     #[prost(oneof = "journal_entry::Body", tags = "2, 3, 5, 6, 7, 8")]
     pub body: ::core::option::Option<journal_entry::Body>,
 }

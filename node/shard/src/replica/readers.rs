@@ -82,6 +82,9 @@ impl Replica {
         if self.state.settings.is_active && (has_left || matches!(record, SlotRecord::Rebuilt)) {
             self.state.settings.fence();
         }
+        if let (SlotRecord::Rebuilt, Some(pairing)) = (record, &mut self.state.pairing) {
+            pairing.on_rebuilt();
+        }
         // The successor has not fenced a shard that was forgotten.
         let is_replaced = matches!(record, SlotRecord::PutAside { slots, .. } if slots.contains(0));
         if is_replaced && self.state.settings.sequence > 0 {

@@ -11,7 +11,8 @@ use holdfast_raft_log::SnapshotInfo;
 use holdfast_raft_log::disk::OpenMode;
 use holdfast_rdb::{Event, RdbReader, RdbVersion, RdbWriter, ReadOptions, crc64};
 use holdfast_shard::fields::{
-    AUX_CONTAINS, AUX_EMPTIED, AUX_POSITION, AUX_SETTINGS, AUX_SLOTS, from_hex, ranges_from_text,
+    AUX_CONTAINS, AUX_EMPTIED, AUX_PAIRING, AUX_POSITION, AUX_SETTINGS, AUX_SLOTS, from_hex,
+    ranges_from_text,
 };
 use holdfast_shard::replica::Replica;
 use holdfast_shard::state::ShardState;
@@ -28,8 +29,8 @@ const EOF: u8 = 0xff;
 /// A snapshot's file, or `None` for the empty data with which the log began.
 pub type Content = Option<(SnapshotInfo, Mask)>;
 
-/// Blanks the last field of a file if it has the settings, so that password hashes stay out of
-/// archives. A field of the same length with zeros takes its place.
+/// Blanks the last fields of a file, the pairing and the settings, so that the link's key and
+/// password hashes stay out of archives. A field of the same length with zeros takes their place.
 #[derive(Clone, Default)]
 pub struct Mask {
     /// The number of bytes that it replaces at the end of the file.
@@ -40,8 +41,8 @@ pub struct Mask {
 }
 
 impl Mask {
-    fn of(trailer: &[u8]) -> Option<Mask> {
-        let mut head = [&[AUX, AUX_SETTINGS.len() as u8], AUX_SETTINGS.as_bytes()].concat();
+    fn of(trailer: &[u8], first: &[u8]) -> Option<Mask> {
+        let mut head = [&[AUX, first.len() as u8], first].concat();
         let start = trailer.windows(head.len()).position(|it| it == head)?;
         let (old, checksum) = trailer[start..].split_last_chunk()?;
         // The name `-`, and the marker of a length with 32 bits.
@@ -113,7 +114,8 @@ impl Trailer {
                 AUX_CONTAINS => trailer.contains = Some(str::from_utf8(&value).ok()?.parse().ok()?),
                 AUX_SLOTS => trailer.slots = ShardSlots::decode(&from_hex(&value)?).ok(),
                 AUX_EMPTIED => trailer.emptied = ranges_from_text(&value),
-                AUX_SETTINGS => trailer.mask = Mask::of(&tail[start..])?,
+                AUX_PAIRING | AUX_SETTINGS if trailer.mask.len > 0 => {}
+                AUX_PAIRING | AUX_SETTINGS => trailer.mask = Mask::of(&tail[start..], &name)?,
                 _ => trailer.state.load_field(&name, &value).ok()?,
             }
         }
@@ -325,9 +327,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_get_a_valid_file_without_the_settings() {
+    fn readers_get_a_valid_file_without_secrets() {
         let mut writer = RdbWriter::new(RdbVersion::V80);
         writer.aux(AUX_POSITION, b"5");
+        writer.aux(AUX_PAIRING, b"secret");
         writer.aux(AUX_SETTINGS, b"secret");
         writer.finish();
         let mut file = writer.take();
