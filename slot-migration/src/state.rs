@@ -207,6 +207,9 @@ pub enum SlotError {
     /// The competing epoch does not outrank this shard's epoch for the slot.
     #[error("no other shard has a newer claim to slot {0}")]
     NotOutranked(u16),
+    /// The driver did not propose the record, for this reason.
+    #[error("{0}")]
+    Refused(&'static str),
 }
 
 /// Fails with `error` if a check has found an offending slot.

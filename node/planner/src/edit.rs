@@ -377,6 +377,9 @@ fn new_node_list(
 /// This is not a cluster.
 pub fn rebalance(cluster: &Cluster, balance: Balance, primaries: bool) -> Result<Shape, String> {
     let mut shape = cluster_shape(cluster)?;
+    if balance != Balance::Keep {
+        crate::plan::check_slots_may_move(cluster)?;
+    }
     shape.balance = balance;
     if primaries {
         spread_primaries(&mut shape, cluster);

@@ -21,6 +21,7 @@ mod removal;
 mod roles;
 mod server;
 mod slots;
+mod standby;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use crate::{Cluster, Shape, Step};
 use matching::Matched;
 
 pub use preview::{Preview, apply as predict, check, preview};
+pub use standby::{REMOVAL_ORDER, check_slots_may_move};
 pub use takeover::check_takeover;
 pub use users::check_joining_users;
 
@@ -104,6 +106,8 @@ pub fn is_drained(shape: &Shape, cluster: &Cluster) -> bool {
             && matched.all_known().is_ok()
             && matched.omitted().all(|it| {
                 (shape.force || !it.log.awaits_archive)
+                    && !it.log.is_standby
+                    && !it.log.awaits_standby
                     && removal::awaited_reader(&matched, it).is_none()
                     && removal::check_settings_moved(&matched, &it.id).is_ok()
                     && removal::shared_witness(&matched, it).is_none()

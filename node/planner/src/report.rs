@@ -215,6 +215,12 @@ pub struct LogReport {
     pub awaits_archive: bool,
     /// Whether the shard is drained, and a reader of the change stream at this node lacks its end.
     pub awaits_reader: bool,
+    /// Whether the shard is paired with another site, and is not the source.
+    pub is_standby: bool,
+    /// If the shard is paired, whether it is a source whose standby has finished its copy.
+    pub is_mirrored: Option<bool>,
+    /// Whether the standby has yet to store the last change of the shard's slots.
+    pub awaits_standby: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -243,6 +243,9 @@ impl Task {
         match input {
             Input::Exec(event) => self.on_exec(event),
             Input::Command { token, argv, proto } => {
+                if let Err(why) = self.check_pairing(&argv).await {
+                    return self.answer(token, Err(format!("ERR {why}"))).await;
+                }
                 let until_ms = now.mono_ms + FIRST_CONTACT_TIMEOUT_MS;
                 let asked = PendingCommand {
                     token,
@@ -288,7 +291,10 @@ impl Task {
             Input::Claimed(id, ClaimAnswer::Outcome(result)) => {
                 self.jobs.on_claim(id, now, |it| it.on_answer(result, now))
             }
-            Input::Take { slot, from, done } => self.take(slot, from, done),
+            Input::Take { slot, from, done } => match self.check_move(None).await {
+                Ok(()) => self.take(slot, from, done),
+                Err(why) => drop(done.send(Err(why.into()))),
+            },
             Input::Give { slot, done } => {
                 let owns = self.jobs.slots().map(|slots| slots.owns(slot));
                 // The requester may have given up.

@@ -6,6 +6,7 @@
 //! - `plain` runs migrations without a log (`durability async`), as in Valkey.
 //! - `task` and `exports` have what both tasks share, and `link` carries a job's data.
 //! - `ownership` keeps the slot owners on the bus and in the shard consistent.
+//! - `siblings` lets the shards of a standby wait for each other during a slot move.
 //! - `held` manages the keys of slots that were reassigned or whose owner is in doubt.
 //! - `command` implements `MIGRATE`, and `sockets` caches its connections.
 //! - `commands` parses `CLUSTER MIGRATESLOTS` and related commands.
@@ -18,6 +19,7 @@ pub(crate) mod jobs;
 mod link;
 mod ownership;
 pub(crate) mod plain;
+pub(crate) mod siblings;
 pub(crate) mod sockets;
 mod task;
 

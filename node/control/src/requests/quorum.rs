@@ -455,6 +455,10 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
                 let why = "To set a master the node must be empty and without assigned slots.";
                 return Err(refused(why));
             }
+Err(ShardStillNeeded::IsStandby) => return Err(refused(holdfast_planner::plan::REMOVAL_ORDER)),
+Err(ShardStillNeeded::AwaitsStandby) => {
+"The standby lacks the last changes of this shard: see holdfast status".into()
+}
             Err(ShardStillNeeded::Moves) => {
                 "Slots are being migrated to or from this shard: see CLUSTER \
                  GETSLOTMIGRATIONS and CLUSTER GETHELDSLOTS"

@@ -81,6 +81,13 @@ impl QuorumJournal {
         marks.any(|mark| mark.index < history.last_change())
     }
 
+    /// Returns whether this source's mirror has yet to commit the last change of the shard's slots.
+    pub(crate) fn awaits_standby(&self) -> bool {
+        let (history, name) = (self.replica().history(), holdfast_standby::READER);
+        let logged = history.readers.get(name);
+        logged.is_some_and(|it| self.progress_of(name, it).index < history.last_change())
+    }
+
     /// Writes the archives' fields of `INFO durability`. Only the primary knows the exact lag.
     pub(crate) fn archive_info(&self, now_ms: u64, out: &mut String) {
         let history = self.replica().history();

@@ -173,6 +173,12 @@ fn own_log(ex: &Executor) -> Option<(String, LogReport)> {
         archive_lag_ms,
         slowest_archive,
         awaits_archive: journal.awaits_archive(),
+        is_standby: journal.replica().is_passive(),
+        is_mirrored: journal
+            .replica()
+            .pairing()
+            .map(|_| ex.move_refusal(Some(slots.shard())).is_none()),
+        awaits_standby: journal.awaits_standby(),
         awaits_reader: ex.blocked.readers.positions.lack_drained_entry(&ex.core),
         ..log_report(slots.shard(), &status)
     };

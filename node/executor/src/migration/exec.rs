@@ -107,6 +107,10 @@ pub enum ShardStillNeeded {
     HandsOff(SlotRanges),
     /// The new owner of slot 0 has not taken over the users and settings yet.
     OrdersSettings,
+    /// The shard is paired with a source, which may still receive slots.
+    IsStandby,
+    /// The shard's mirror lacks the last change of slots.
+    AwaitsStandby,
 }
 
 /// The progress of an export's snapshot.
@@ -290,8 +294,10 @@ pub(crate) fn migrate_on_leadership(ex: &mut Executor) {
     if ex.migrate.events.is_none() {
         return;
     }
-    // No slots may move while the shard is being dissolved or replicates an external primary.
-    let may_move = !ex.migrate.is_paused_for(PauseId::End) && !ex.core.role().has_primary();
+    // No slots may move while the shard is being dissolved or follows another deployment.
+    let may_move = !ex.migrate.is_paused_for(PauseId::End)
+        && !ex.core.role().has_primary()
+        && !super::paired::is_passive(&ex.core);
     let journal = &ex.core.shard.journal;
     let slots = journal.slots().filter(|_| may_move);
     let (term, slots) = journal

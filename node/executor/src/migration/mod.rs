@@ -7,6 +7,7 @@
 //! - [`throttle`]: slows writers that outpace an export.
 //! - [`pauses`]: delays commands while slots change hands.
 //! - [`slots`]: the log records that change a shard's slots.
+//! - [`paired`]: the changes that a standby rules out.
 //! - [`held`]: hidden keys of slots that were given away or are in doubt.
 //! - [`keys`]: deletes the keys of whole slots.
 //! - [`migrate_keys`]: `MIGRATE`, whose table entry is in [`commands`].
@@ -19,6 +20,7 @@ pub mod held;
 mod imports;
 pub(crate) mod keys;
 pub mod migrate_keys;
+mod paired;
 mod pauses;
 pub mod plain;
 pub(crate) mod requests;

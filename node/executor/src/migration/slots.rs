@@ -2,6 +2,7 @@
 //! has applied.
 
 use super::exec::{ExecEvent, PauseId, ShardStillNeeded, migrate_on_leadership};
+use super::paired;
 use super::pauses::{Leaving, pause_slots, resume_slots};
 use crate::blocking;
 use crate::core::Core;
@@ -91,7 +92,7 @@ pub(crate) fn settle_slots(ex: &mut Executor) {
     };
     let is_ready = replica.level() >= Level::UNITS && replica.pending_records().is_empty();
     let slots = replica.slots().unsettled();
-    if is_ready && !slots.is_empty() {
+    if is_ready && !replica.is_passive() && !slots.is_empty() {
         let taken = SETTLED;
         propose_record(ex, SlotRecord::Assign { slots, taken });
     }
@@ -105,6 +106,9 @@ pub(crate) fn settle_slots(ex: &mut Executor) {
 /// Returns the reason why the shard cannot be dissolved.
 pub(crate) fn end_shard(ex: &mut Executor, with_slots: bool) -> Result<(), ShardStillNeeded> {
     ex.core.expect_flushed();
+    if paired::is_passive(&ex.core) {
+        return Err(ShardStillNeeded::IsStandby);
+    }
     if !ex.core.is_known_empty() {
         return Err(ShardStillNeeded::HasKeys);
     }
@@ -127,6 +131,10 @@ pub(crate) fn end_shard(ex: &mut Executor, with_slots: bool) -> Result<(), Shard
         if let Some(slots) = given.find(|slots| !slots.is_empty()) {
             return Err(ShardStillNeeded::HandsOff(slots.clone()));
         }
+    }
+    let journal = ex.core.shard.journal.quorum();
+    if journal.is_some_and(QuorumJournal::awaits_standby) {
+        return Err(ShardStillNeeded::AwaitsStandby);
     }
     if ex.awaits_settings_takeover() {
         return Err(ShardStillNeeded::OrdersSettings);
@@ -214,6 +222,9 @@ pub(crate) fn rerun_blocked_elsewhere(ex: &mut Executor) {
 /// Proposes the `Stage` record that starts a slot import. Returns an error instead if this node
 /// has keys in one of the slots, because the record would delete what may be the only copies.
 pub(crate) fn propose_stage(ex: &mut Executor, record: SlotRecord) -> Option<SlotError> {
+    if let Some(why) = paired::job_refusal(ex, &record) {
+        return Some(SlotError::Refused(why));
+    }
     if let SlotRecord::Stage { slots, .. } = &record
         && let Some(slot) = CurrentKeys::for_write(ex).ok()?.first_used(slots)
     {
@@ -233,6 +244,9 @@ pub(crate) fn propose_stage(ex: &mut Executor, record: SlotRecord) -> Option<Slo
 /// Proposes a slot record that only concerns this shard, and returns whether it did.
 pub(crate) fn propose_slots(ex: &mut Executor, record: SlotRecord) -> bool {
     ex.core.expect_flushed();
+    if paired::job_refusal(ex, &record).is_some() {
+        return false;
+    }
     let (core, migrate) = (&mut ex.core, &mut ex.migrate);
     // A shard that replicates an external primary must not import slots. Starting an import (a
     // `Stage` record) deletes the slots' existing keys, here the ones replicated from that
@@ -299,7 +313,7 @@ pub(crate) fn propose_hand_off_if_empty(
 }
 
 /// Returns an error text if commands may not change the shard's slots now, because the shard is
-/// being dissolved or replicates an external primary.
+/// being dissolved, is paired with another site, or replicates an external primary.
 ///
 /// While it replicates a primary, adding a slot is unsafe. If the slot belonged to that
 /// primary, the primary deletes its keys on learning of the new owner. Those deletions are
@@ -310,6 +324,9 @@ pub(crate) fn propose_hand_off_if_empty(
 pub(crate) fn slot_change_refusal(ex: &Executor, record: &SlotRecord) -> Option<String> {
     if ex.migrate.is_paused_for(PauseId::End) {
         return Some("This node is leaving its shard. Try again later".into());
+    }
+    if let Some(why) = paired::command_refusal(ex, record) {
+        return Some(why.into());
     }
     ex.upstream.slot_change_refusal(&ex.core, record)
 }

@@ -200,6 +200,7 @@ fn finish_work_in_progress(cluster: &mut Cluster) {
     let is_server = cluster.is_server();
     for shard in &mut cluster.shards {
         shard.log.awaits_archive = false;
+        shard.log.awaits_standby = false;
         for migration in std::mem::take(&mut shard.log.migrations) {
             let target = match migration.is_export {
                 true => migration.other_shard,

@@ -184,6 +184,9 @@ pub(super) fn check_settings_moved(matched: &Matched<'_>, shard: &str) -> Result
 fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
     let (cluster, name) = (matched.cluster, shard.name());
     matched.all_known()?;
+    if shard.log.is_standby {
+        return Ok(Next::Refuse(super::REMOVAL_ORDER.into()));
+    }
     if shard.log.held_keys > 0 && shard.log.migrations.is_empty() {
         return Ok(Next::Refuse(format!(
             "shard {name} holds {} keys that may be the only copies. Resolve them first: see \
@@ -200,6 +203,12 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
              it or run '{}'",
             shard.log.describe_archive(),
             shard.log.unregister_command()
+        ));
+    }
+    if shard.log.awaits_standby {
+        return Err(format!(
+            "the standby lacks the last changes of shard {name}. If it is lost, run 'holdfast \
+             standby remove'"
         ));
     }
     check_settings_moved(matched, &shard.id)?;

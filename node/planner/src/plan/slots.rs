@@ -6,7 +6,7 @@
 
 use super::capacity::{batch_bytes, overflow};
 use super::matching::{Matched, Wanted};
-use super::{Next, users};
+use super::{Next, standby, users};
 use crate::Step;
 use crate::cluster::{Cluster, Shard};
 use crate::compatibility::{self, Transfer};
@@ -20,6 +20,9 @@ const MEMORY_TOLERANCE_PERCENT: u64 = 5;
 const EMPTY_SLOT_BYTES: u64 = 64;
 
 pub(super) fn moves(matched: &Matched<'_>) -> Result<Next, String> {
+    if let Some(next) = standby::instead_of_moves(matched) {
+        return Ok(next);
+    }
     match matched.is_founded() {
         true => rebalance(matched),
         false => found(matched),

@@ -582,6 +582,35 @@ fn a_drained_shard_stays_until_the_archive_has_its_end() {
 }
 
 #[test]
+fn a_standby_restricts_slot_moves_and_removals() {
+    let paired = |is_standby: bool| {
+        let mut cluster = World::cluster(&TWO).with_empty("a3 b3").observe();
+        for shard in cluster.shards.iter_mut().filter(|it| !it.slots.is_empty()) {
+            (shard.log.is_standby, shard.log.is_mirrored) = (is_standby, Some(!is_standby));
+        }
+        cluster
+    };
+    for cluster in [paired(false), paired(true)] {
+        let added = ["add b3 to the shard of a3", "add w1 to the shard of a3"];
+        assert_eq!(plan(&declared(&THREE), &cluster), added);
+        let grown = preview(&declared(&THREE), &cluster).cluster;
+        assert!(edit::rebalance(&grown, Balance::Slots, false).is_err());
+    }
+    let (one, mut source) = (declared(&TWO[..1]), paired(false));
+    assert_eq!(
+        next_step(&one, &paired(true)),
+        Next::Refuse(REMOVAL_ORDER.into())
+    );
+    let step = &preview(&one, &source).steps[0];
+    preview::apply(&mut source, step);
+    source
+        .shards
+        .iter_mut()
+        .for_each(|it| it.log.awaits_standby = true);
+    assert!(matches!(next_step(&one, &source), Next::Wait(why) if why.contains("standby")));
+}
+
+#[test]
 fn a_drained_shard_stays_until_its_users_are_taken_over() {
     let shape = declared(&["a2 b2 w2"]);
     let mut cluster = World::cluster(&["a1 b1 w1", "a2 b2 w2"]).observe();

@@ -3,11 +3,12 @@
 
 use super::questions::new_job_id;
 use super::{OLDER_MEMBER, PendingCommand, Task};
-use crate::migration::commands;
-use crate::reply::error;
+use crate::migration::{commands, siblings};
+use crate::reply::{error, is_command};
 use bytes::Bytes;
 use holdfast_executor::mailbox::DeferredToken;
-use holdfast_ids::{NodeId, SlotEpoch};
+use holdfast_executor::requests::AnswerWith;
+use holdfast_ids::{NodeId, ShardId, SlotEpoch};
 use holdfast_resp::Proto;
 use holdfast_slot_migration::{Now, Request, RequestId, SlotEpochs, SlotRecord, followed_views};
 
@@ -66,6 +67,16 @@ impl Task {
                 self.jobs.cancel_all(now).map(|()| ok()).map_err(error)
             }
             b"syncslots" if !rest.is_empty() => {
+                if let [word, shard] = rest
+                    && word.eq_ignore_ascii_case(b"state")
+                    && let Some(shard) = ShardId::parse(shard)
+                {
+                    let answer =
+                        AnswerWith(token, Box::new(move |ex| siblings::state_reply(ex, shard)));
+                    // If the executor has exited, no client is waiting.
+                    let _ = self.cx.executor.begin(answer).await;
+                    return;
+                }
                 let logs_epochs = self.logs_epochs().await;
                 match self.sync_slots(token, rest, logs_epochs, now) {
                     Ok(()) => return,
@@ -75,6 +86,27 @@ impl Task {
             other => Err(commands::wrong_arity(other)),
         };
         self.answer(token, result).await;
+    }
+
+    /// Refuses a command that would start a job that a standby could not follow.
+    pub(super) async fn check_pairing(&self, argv: &[Bytes]) -> Result<(), &'static str> {
+        let args: Vec<&[u8]> = argv.iter().map(|arg| &arg[..]).collect();
+        if is_command(argv, &["cluster", "syncslots", "export"]) {
+            return self.check_move(None).await;
+        }
+        let directory = self.directory.get();
+        for node in commands::other_sides(&args) {
+            if let Some(peer) = directory.peer(node) {
+                self.check_move(Some(peer.shard)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// See `Executor::move_refusal`.
+    pub(super) async fn check_move(&self, other: Option<ShardId>) -> Result<(), &'static str> {
+        let refusal = self.cx.executor.read(move |ex| ex.move_refusal(other));
+        refusal.await.ok().flatten().map_or(Ok(()), Err)
     }
 
     async fn views(&self, proto: Proto) -> Vec<u8> {

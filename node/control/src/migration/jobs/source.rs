@@ -68,6 +68,7 @@ impl Task {
     /// Proposes a job's record in this shard's log.
     async fn propose_as_source(&mut self, job: JobId, record: SlotRecord, now: Now) {
         let decides = matches!(record, SlotRecord::HandOff { .. });
+        let begins = matches!(record, SlotRecord::Export { .. });
         let target = self.jobs.source_job(job);
         let target = target.map(|it| (it.target_node(), it.target()));
         if decides && !target.is_some_and(|(node, shard)| self.is_member(node, shard)) {
@@ -82,6 +83,10 @@ impl Task {
             }
         }
         let proposed = self.leading(ProposeSlots(self.leadership, record)).await;
+        if begins && proposed == Some(false) {
+            let why = "The migration could not be proposed";
+            self.jobs.source(job, now, |it| it.on_refused(why, now));
+        }
         if decides && proposed != Some(true) {
             self.jobs.source(job, now, |it| {
                 it.on_refused("The hand-off could not be proposed", now)

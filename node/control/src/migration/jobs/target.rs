@@ -2,13 +2,15 @@
 
 use super::questions::{is_unsure, outcome_of};
 use super::{Input, Task, warn_of_one_voter};
-use crate::migration::commands;
 use crate::migration::held::claimed;
-use holdfast_executor::requests::{BeginImport, CloseImport, ProposeStage, SendOnImport};
-use holdfast_ids::JobId;
+use crate::migration::{commands, siblings};
+use holdfast_executor::requests::{
+    BeginImport, CloseImport, ProposeSlots, ProposeStage, SendOnImport,
+};
+use holdfast_ids::{JobId, ShardId};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{
-    JobOutcome, LinkMessage, Request, SlotRecord, Staging, TargetAction,
+    Gate, JobOutcome, LinkMessage, Request, SlotRecord, Staging, TargetAction,
 };
 
 /// Explains why an import keeps its keys although the source shard does not know the job, which
@@ -29,7 +31,12 @@ impl Task {
             }
             TargetAction::Propose(record) => {
                 self.warn_of_gaps(&record);
-                self.propose(record).await;
+                match (record, self.staging(job)) {
+                    (SlotRecord::Adopt { .. }, Some(it)) if it.is_mirrored() => {
+                        self.take_mirrored(job, it.source)
+                    }
+                    (record, _) => self.propose(record).await,
+                }
             }
             TargetAction::ReplyEstablish(reply) => {
                 let Some(token) = self.establishing.remove(&job) else {
@@ -78,6 +85,27 @@ impl Task {
                 tracing::info!("Slot migration {job} (import): {}", ending.as_str());
             }
         }
+    }
+
+    /// Completes, in the background, an import that this shard began as part of a standby.
+    fn take_mirrored(&self, job: JobId, source: ShardId) {
+        let (executor, credentials) = (self.cx.executor.clone(), self.cx.credentials.clone());
+        let (directory, leadership) = (self.directory.clone(), self.leadership);
+        tokio::spawn(async move {
+            while let Ok(true) = executor
+                .read(move |ex| ex.is_staging(leadership, job))
+                .await
+            {
+                match siblings::pass(&directory, &credentials, source, Gate::Take(job)).await {
+                    Ok(record) => {
+                        // If this fails, the next leader resumes the job.
+                        let _ = executor.run(ProposeSlots(leadership, record)).await;
+                        return;
+                    }
+                    Err(why) => tracing::warn!("Slot migration {job}: {why}"),
+                }
+            }
+        });
     }
 
     /// Returns an import as the log records it.

@@ -7,7 +7,7 @@ use crate::common::lease::Lease;
 use crate::common::observer::connect;
 use crate::common::reconciler::{REPLY_TIMEOUT, Reconciler};
 use crate::common::screen::Screen;
-use holdfast_planner::plan::check_joining_users;
+use holdfast_planner::plan::{check_joining_users, check_slots_may_move};
 use holdfast_planner::status::{Problem, Severity, Status, Verdict, WRITES_REJECTED};
 use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
 use std::thread::sleep;
@@ -89,6 +89,11 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
         seeds = shape.follow(&after).addresses();
         save_node_list(&mut screen, &options, &shape, &after);
         lease.finish();
+        if matches!(task, Task::AddShard(_) | Task::Apply(_))
+            && let Err(reason) = check_slots_may_move(&after)
+        {
+            screen.line(&format!("Slots were not balanced: {reason}."));
+        }
         if task.outdates_file() && !after.is_server() {
             screen.line(
                 "If you keep a cluster.toml, make the same change there. Otherwise the next \
