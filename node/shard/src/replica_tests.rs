@@ -851,3 +851,59 @@ fn borrowed_effects_have_the_same_encoding() {
         assert_eq!(borrowed.unwrap(), entry.encode(Level::SETTINGS).unwrap());
     }
 }
+
+#[test]
+fn a_demotion_stops_writes_when_proposed_and_lasts_only_if_committed() {
+    use holdfast_standby::{Action, Change, Key, READER, Refusal, Terms};
+    let terms = Terms {
+        key: Key {
+            id: 1,
+            secret: [1; 32],
+        },
+        pairs: vec![(ShardId([9; 20]), ShardId([8; 20]))],
+        ..Terms::default()
+    };
+    let change = |generation, action| Change {
+        id: 1,
+        generation,
+        action,
+    };
+    let pair = change(
+        0,
+        Action::Pair {
+            generation: 1,
+            copy: 1,
+            terms,
+        },
+    );
+    assert_eq!(
+        leader(Level::FINALIZED).check_change(&pair),
+        Err(Refusal::NotFinalized)
+    );
+    let (mut leader, mut follower) = (leader(Level::NEWEST), follower(Level::NEWEST));
+    for (index, change) in [(1, pair), (2, change(1, Action::Copied))] {
+        let (id, proposal) = leader.propose_change(change).unwrap();
+        assert_eq!(leader.change_outcome(id), None);
+        let committed = entry(index, 1, ME, Some(proposal.payload));
+        leader.on_committed(&committed).unwrap();
+        follower.on_committed(&committed).unwrap();
+        assert_eq!(leader.change_outcome(id), Some(Ok(())));
+    }
+    assert_eq!(follower.history().readers[READER].index, 1);
+    let (id, demote) = leader.propose_change(change(1, Action::Demote)).unwrap();
+    assert!(leader.is_passive() && !follower.is_passive());
+
+    leader.on_committed(&entry(3, 2, OTHER, None)).unwrap();
+    assert_eq!(leader.change_outcome(id), Some(Err(Refusal::NotLeader)));
+    assert!(!leader.is_passive());
+
+    follower
+        .on_committed(&entry(3, 1, ME, Some(demote.payload)))
+        .unwrap();
+    let mut state = ShardState::default();
+    for (name, value) in follower.state().snapshot_fields() {
+        state.load_field(name.as_bytes(), value.as_bytes()).unwrap();
+    }
+    assert_eq!(&state, follower.state());
+    assert!(replica().with_state(state).is_passive());
+}

@@ -6,8 +6,11 @@
 
 mod change;
 mod pairing;
+pub mod plan;
 mod report;
 mod request;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 pub use change::{Action, Change, Context, Refusal};

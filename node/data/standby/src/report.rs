@@ -51,8 +51,8 @@ pub struct Report {
     pub is_finalized: bool,
     /// Whether `REPLICAOF` is in effect.
     pub is_replicating: bool,
-    /// A digest of the users and settings that a standby follows.
-    pub settings_digest: u64,
+    /// A digest of the users and settings that a standby follows. `None` while they change.
+    pub settings_digest: Option<u64>,
     /// The client addresses of the shard's data nodes, as `HOST:PORT`.
     pub addresses: Vec<String>,
 }

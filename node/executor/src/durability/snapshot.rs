@@ -433,7 +433,7 @@ impl Snapshots {
             sink.writer.aux(AUX_LOST, b"1");
             self.damage.has_saved_lost = true;
         }
-        // Readers of the log get the file without its last field, if that has the settings.
+        // Readers of the log get the file without its last fields, which have secrets.
         for (name, value) in settled.state.snapshot_fields() {
             sink.writer.aux(name, value.as_bytes());
         }
