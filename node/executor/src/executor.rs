@@ -108,6 +108,7 @@ pub struct Executor {
     pub replicas: Replicas,
     /// Replication from this node's primary, and the state of a failover in progress.
     pub upstream: Upstream,
+    pub(crate) standby: crate::standby::Standby,
     /// Returns the statistics of the I/O threads, if there are any.
     pub io_threads: Option<Box<dyn Fn() -> Vec<IoThreadStats> + Send>>,
     pub memory: MemoryUse,

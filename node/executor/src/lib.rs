@@ -44,6 +44,7 @@ mod scripts;
 mod search;
 pub mod settings;
 mod shutdown;
+pub mod standby;
 mod tiering;
 mod transactions;
 

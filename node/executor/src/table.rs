@@ -211,7 +211,11 @@ impl Table {
 
 /// The commands that release 1.0 lacks. It would ignore a user whose rules name one, or refuse to
 /// start, so only their container and their categories can grant them.
-pub(crate) const UNNAMED_IN_RULES: [&[u8]; 2] = [b"holdfast|differences", b"holdfast|resync"];
+pub(crate) const UNNAMED_IN_RULES: [&[u8]; 3] = [
+    b"holdfast|differences",
+    b"holdfast|resync",
+    b"holdfast|standby",
+];
 
 /// ACL rules refer to commands by their original names.
 impl holdfast_acl::Commands for Table {

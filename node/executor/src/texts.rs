@@ -99,6 +99,9 @@ pub(crate) const MASTER_DOWN: &str =
     "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
 
 pub(crate) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
+pub(crate) const STANDBY_READ_ONLY: &str = "READONLY You can't write against a standby.";
+pub(crate) const STANDBY_LOADING: &str = "LOADING This standby has not finished its initial copy";
+pub(crate) const NOT_FOR_LINK: &str = "NOPERM A standby link may not send this command";
 
 /// Error for a client unblocked by `CLIENT UNBLOCK … ERROR`.
 pub(crate) const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";

@@ -4,11 +4,13 @@ use crate::connection::ConnId;
 use crate::core::control::ToControl;
 use crate::executor::Executor;
 use holdfast_feed::Request;
+use holdfast_standby::READER;
 
 pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (journal, logins) = (&ex.core.shard.journal, ex.access.shared_logins());
     let user = ex.access.users.get(ex.core.conns[id].auth.user());
-    let refusal = if user.is_none_or(|user| logins.of(user.name()).is_none()) {
+    let is_link = ex.core.is_standby_link(id);
+    let refusal = if !is_link && user.is_none_or(|user| logins.of(user.name()).is_none()) {
         Some("NOPERM The log reveals all keys, so this user also needs permission for PSYNC")
     } else if !ex.core.settings.mode.is_durable() || ex.core.config.yes("witness") {
         Some("NOLOG Only a data node with 'durability quorum' has a log to read")
@@ -18,6 +20,15 @@ pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     match (refusal, Request::parse(&argv[2..])) {
         (Some(error), _) => ex.core.reply_error(id, error),
         (None, Err(error)) => ex.core.reply_error(id, &error.to_string()),
+        (None, Ok(Request::Ack { name, .. } | Request::Forget { name }))
+            if (name == READER) != is_link =>
+        {
+            let error = match is_link {
+                true => crate::texts::NOT_FOR_LINK,
+                false => "ERR This name is reserved for a standby",
+            };
+            ex.core.reply_error(id, error);
+        }
         (None, Ok(request)) => {
             ex.log_memory.release_sent();
             let pools = ex.log_memory.archive.clone();

@@ -284,7 +284,7 @@ fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]])
             if ex.core.shard.journal.gates_replies() {
                 // Only the primary may create keys. Refuse as well while the shard replicates an
                 // external server, because the shard must then contain only that server's keys.
-                if ex.core.shard.journal.serving().is_none() || ex.core.role().has_primary() {
+                if ex.core.shard.journal.serving().is_none() || ex.core.role().is_copy() {
                     return ex.core.reply_error(id, NOT_A_PRIMARY);
                 }
                 if bytes > ex.core.settings.write_bytes_max {

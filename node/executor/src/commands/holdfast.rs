@@ -171,6 +171,14 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .tips("nondeterministic_output")
         .docs("9.0.0", "O(N)")
         .summary("Reads the shard's committed log and snapshots, and registers archives."),
+    Row::command("standby", -3, crate::standby::commands::standby)
+        .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
+        .flags("admin noscript stale no_multi allow_busy")
+        .secrets(|argv| (3..argv.len()).collect())
+        .args("operation [argument...]")
+        .tips("nondeterministic_output")
+        .docs("9.0.0", "O(N)")
+        .summary("Reports and changes the shard's relationship with a standby."),
     Row::command("finalize", 2, finalize)
         .policy(Runs::Local, AtProxy::Refused, Repeat::NotForwarded)
         .flags("admin noscript stale no_multi")

@@ -66,6 +66,8 @@ pub struct Auth {
     authenticated: bool,
     /// Whether the client has ever been authenticated.
     was_authenticated: bool,
+    /// The ID of the key with which a standby link has logged in.
+    link_key: Option<u64>,
     /// Recorded only where users are replicated.
     pub(crate) login: Option<Box<Login>>,
     /// The LDAP login in progress.
@@ -78,6 +80,7 @@ impl Default for Auth {
             user: UserId::DEFAULT,
             authenticated: false,
             was_authenticated: false,
+            link_key: None,
             login: None,
             inquiry: None,
         }
@@ -102,15 +105,29 @@ impl Auth {
         self.was_authenticated
     }
 
+    pub(crate) fn link_key(&self) -> Option<u64> {
+        self.link_key
+    }
+
+    /// Whether requests may exceed the size limits for unauthenticated clients.
+    #[inline]
+    pub(crate) fn may_send_large(&self) -> bool {
+        self.authenticated || self.link_key.is_some()
+    }
+
+    pub(crate) fn log_in_as_link(&mut self, key: u64) {
+        (self.link_key, self.was_authenticated) = (Some(key), true);
+    }
+
     pub(crate) fn log_in(&mut self, user: UserId) {
         (self.user, self.authenticated, self.was_authenticated) = (user, true, true);
-        self.login = None;
+        (self.login, self.link_key) = (None, None);
     }
 
     /// Returns to the default user, and stays authenticated only if `authenticated` is set.
     pub(crate) fn reset(&mut self, authenticated: bool) {
         (self.user, self.authenticated) = (UserId::DEFAULT, authenticated);
-        self.login = None;
+        (self.login, self.link_key) = (None, None);
     }
 
     /// Changes the user without authentication. For connections that execute commands on behalf of

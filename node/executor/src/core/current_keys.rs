@@ -32,6 +32,7 @@ impl<'a> CurrentKeys<'a> {
             return Err(text);
         }
         let is_loaded = shard.journal.is_whole()
+            && !ex.core.is_standby_incomplete()
             && !ex.persist.load_forbids(false, |_| false)
             && !ex.upstream.primary().is_some_and(|it| it.is_partial());
         is_loaded

@@ -21,6 +21,8 @@ pub(crate) const SILENCE_MS_MIN: u64 = 2000;
 #[derive(Debug)]
 pub struct Leadership {
     role: NodeRole,
+    /// Whether the shard's pairing forbids writes.
+    is_standby: bool,
     /// The latest known Raft term, or `None` if the shard has no log.
     term: Option<u64>,
     /// Whether this node is the Raft leader.
@@ -53,6 +55,7 @@ impl Leadership {
         };
         Leadership {
             role,
+            is_standby: false,
             term,
             leads_log: false,
             leader: None,
@@ -79,7 +82,10 @@ impl Leadership {
     /// Returns whether this node leads its durable shard and has applied all earlier entries.
     #[inline]
     pub fn leads(&self) -> bool {
-        matches!(self.role, NodeRole::Leader | NodeRole::CopyingLeader)
+        matches!(
+            self.role,
+            NodeRole::Leader | NodeRole::CopyingLeader | NodeRole::StandbyLeader
+        )
     }
 
     /// Returns whether this node is a follower in a durable shard, with or without a current
@@ -97,7 +103,21 @@ impl Leadership {
             (Primary | Replica, true) => Replica,
             (Leader | CopyingLeader, false) => Leader,
             (Leader | CopyingLeader, true) => CopyingLeader,
-            (Follower, _) => Follower,
+            (role @ (Follower | StandbyLeader), _) => role,
+        };
+    }
+
+    #[inline]
+    pub(super) fn is_standby(&self) -> bool {
+        self.is_standby
+    }
+
+    pub(crate) fn set_standby(&mut self, is_standby: bool) {
+        self.is_standby = is_standby;
+        self.role = match (self.role, is_standby) {
+            (NodeRole::Leader, true) => NodeRole::StandbyLeader,
+            (NodeRole::StandbyLeader, false) => NodeRole::Leader,
+            (role, _) => role,
         };
     }
 
@@ -109,6 +129,7 @@ impl Leadership {
         }
         self.term = Some(term);
         self.role = match leads {
+            true if self.is_standby => NodeRole::StandbyLeader,
             true => NodeRole::Leader,
             false => NodeRole::Follower,
         };

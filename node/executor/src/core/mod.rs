@@ -32,6 +32,7 @@ pub mod served;
 pub(crate) mod setup;
 pub(crate) mod shard;
 pub(crate) mod sinks;
+mod standby;
 pub(crate) mod switches;
 pub mod ticks;
 pub mod tier;

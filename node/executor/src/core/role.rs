@@ -19,6 +19,8 @@ pub enum NodeRole {
     Leader,
     /// Leads a durable shard that copies an outside primary.
     CopyingLeader,
+    /// Leads a durable shard that is paired with another site, and is not the source.
+    StandbyLeader,
     /// Applies a durable shard's log. This includes a Raft leader that has yet to apply earlier
     /// entries.
     Follower,

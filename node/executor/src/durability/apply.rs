@@ -10,7 +10,7 @@ use crate::executor::Executor;
 use crate::journal::quorum::{GroupCell, QuorumJournal};
 use crate::migration::exec::PauseId;
 use crate::persistence::pressure::{holds_all_writes, holds_log};
-use crate::{blocking, forwarding, migration, persistence, replication};
+use crate::{blocking, forwarding, migration, persistence, replication, standby};
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::ShardRole;
 use holdfast_raft_log::batch_sizes::varied;
@@ -50,6 +50,7 @@ impl Executor {
     /// since the data that they saw may never commit. Replies to writes keep waiting. They are
     /// resolved by [`Executor::on_commit`], `fail_held_writes` or their timeout.
     pub fn on_role(&mut self, role: ShardRole, term: u64) {
+        standby::update_role(self);
         let has_led = self.core.leads();
         if !self.core.shard.leadership.set(role, term) {
             return;
@@ -132,6 +133,7 @@ pub(crate) fn on_removed(ex: &mut Executor) {
         return;
     };
     journal.on_removed();
+    standby::update_role(ex);
     // This node may still be the leader of other members that were removed with it. Stop
     // replicating an external primary, and stop the stream to external replicas, whose `PING`s
     // are logged too. Both would keep adding log entries, which would keep those members from
@@ -347,6 +349,7 @@ fn apply_portion(
     ex.shared_settings.log.on_applied(&ex.core);
     // Do this last. It may execute commands, which must see the changes made by the records.
     migration::migrate_on_records(ex, &batch.records);
+    standby::on_log_change(ex);
     if has_committed {
         ex.on_commit();
     }

@@ -9,6 +9,7 @@ use crate::journal::quorum::QuorumJournal;
 use holdfast_feed::FeedError;
 use holdfast_raft_log::Retention;
 use holdfast_shard::history::{History, Mark, ReaderNote, STREAM};
+use holdfast_standby::{READER, Role};
 use std::fmt::Write;
 
 /// A reader's progress is logged when its time has changed by this much.
@@ -17,8 +18,13 @@ pub const NOTE_INTERVAL_MS: u64 = 30_000;
 const STREAM_RETENTION_MS: u64 = 3_600_000 + 2 * NOTE_INTERVAL_MS;
 const ARCHIVES_MAX: usize = 16;
 
-fn archives(history: &History) -> impl Iterator<Item = (&String, &Mark)> {
+/// Returns the archives and the standby.
+fn named_readers(history: &History) -> impl Iterator<Item = (&String, &Mark)> {
     history.readers.iter().filter(|(name, _)| *name != STREAM)
+}
+
+fn archives(history: &History) -> impl Iterator<Item = (&String, &Mark)> {
+    named_readers(history).filter(|(name, _)| *name != READER)
 }
 
 impl QuorumJournal {
@@ -28,8 +34,15 @@ impl QuorumJournal {
         if self.replica().serving().is_none() {
             return Err(FeedError::TryAgain("This node is not the primary".into()));
         }
+        // A late acknowledgement must not register a former standby again.
+        let role = self.replica().pairing().map(|it| it.role);
+        if note.name == READER && !matches!(role, Some(Role::Source { .. } | Role::Demoted { .. }))
+        {
+            return Ok(true);
+        }
         let history = self.replica().history();
-        let is_full = note.name != STREAM && archives(&history).count() >= ARCHIVES_MAX;
+        let is_full = ![STREAM, READER].contains(&note.name.as_str())
+            && archives(&history).count() >= ARCHIVES_MAX;
         match (history.readers.get(&note.name).copied(), note.reached) {
             (None, None) => return Ok(true),
             (None, Some(_)) if is_full => {
@@ -74,10 +87,11 @@ impl QuorumJournal {
         lags.max().map(|(lag_ms, name)| (lag_ms, name.clone()))
     }
 
-    /// Returns whether an archive has yet to store the last change of the shard's slots.
+    /// Returns whether an archive or the standby has yet to store the last change of the shard's slots.
     pub(crate) fn awaits_archive(&self) -> bool {
         let history = self.replica().history();
-        let mut marks = archives(&history).map(|(name, logged)| self.progress_of(name, logged));
+        let mut marks =
+            named_readers(&history).map(|(name, logged)| self.progress_of(name, logged));
         marks.any(|mark| mark.index < history.last_change())
     }
 
@@ -127,7 +141,7 @@ pub fn retention(core: &Core) -> Option<Retention> {
         .readers
         .get(STREAM)
         .filter(|it| age_ms(it) < STREAM_RETENTION_MS);
-    let readers = archives(&history).map(|(_, mark)| mark).chain(stream);
+    let readers = named_readers(&history).map(|(_, mark)| mark).chain(stream);
     let undo_ms = core.config.size("raft-log-undo-seconds") as u64 * 1000;
     // Flushes have commit times, which are ahead of a clock that was set back.
     let now_ms = core.now.unix_ms().max(history.time_ms.unwrap_or(0));

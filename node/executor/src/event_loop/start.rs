@@ -70,6 +70,7 @@ impl Executor {
             aof: AppendOnly::default(),
             replicas,
             upstream: Upstream::default(),
+            standby: Default::default(),
             forwarding: Forwarding::new(
                 core.settings.mode.is_durable_server(),
                 core.budget.io.buffers.clone(),

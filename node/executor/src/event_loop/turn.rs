@@ -236,8 +236,11 @@ impl Executor {
             tiering::spill(self);
             self.apply_slices.prefetch.wake_if_ready(&self.core);
         }
+        crate::standby::advance(self, is_cron_due);
         // The commands that were woken above go before new input, which could fill a backlog again.
-        self.retry_woken();
+        if !self.scripts.is_paused() {
+            self.retry_woken();
+        }
         if self.scripts.is_paused() {
             return self.end_turn_of_script();
         }

@@ -21,6 +21,7 @@ pub(crate) fn send_watch_marks(ex: &mut Executor, id: ConnId, keys: &[&[u8]]) ->
     let (shard, mut position) = (journal.slots()?.shard(), journal.durable());
     let receipts = &journal.shard_state()?.receipts;
     let may_write = journal.refusal(true).is_none()
+        && !core.is_standby()
         && core.pause().is_none()
         && !core.shard.served.is_paused()
         && !ex.scripts.is_paused();

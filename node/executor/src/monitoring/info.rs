@@ -685,6 +685,7 @@ fn durability(ex: &Executor, out: &mut String) {
     ex.core.shard.journal.info(out);
     if let Some(journal) = ex.core.shard.journal.quorum() {
         journal.archive_info(ex.core.now.unix_ms(), out);
+        crate::standby::report::info(ex, out);
     }
 }
 

@@ -31,9 +31,9 @@ impl Executor {
     }
 
     /// Appends a command to the replication stream, unless this node only relays a primary's
-    /// stream.
+    /// stream or is a standby.
     pub(crate) fn append_to_stream(&mut self, argv: &[&[u8]]) {
-        if !self.core.follows() {
+        if !self.core.follows() && !self.core.is_standby() {
             self.core.fx.propagate_bare(argv);
         }
         self.flush_effects();

@@ -476,7 +476,7 @@ impl Executor {
                 None => {
                     let limits = Limits {
                         bulk_bytes_max: self.core.settings.bulk_bytes_max,
-                        authenticated: c.auth.is_authenticated(),
+                        authenticated: c.auth.may_send_large(),
                     };
                     let db = Some(c.db);
                     ahead.drop_rest();
@@ -683,7 +683,7 @@ fn begin<'a>(
     }
     let limits = Limits {
         bulk_bytes_max: core.settings.bulk_bytes_max,
-        authenticated: c.auth.is_authenticated(),
+        authenticated: c.auth.may_send_large(),
     };
     let data = &buffer[read.from..read.to];
     let parsed = Some(ahead.parse(c.input.parser(), (data, 0), None, &limits, core.table));

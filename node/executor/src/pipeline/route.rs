@@ -17,7 +17,9 @@ use crate::migration::exec::PauseId;
 use crate::replication::replica::Upstream;
 use crate::scripts::Scripts;
 use crate::table::{Entry, Run, Special};
-use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
+use crate::texts::{
+    LOADING, MASTER_DOWN, READ_ONLY, STANDBY_LOADING, STANDBY_READ_ONLY, TOO_LARGE, TOO_LARGE_YET,
+};
 use crate::{forwarding, health, transactions};
 use holdfast_engine::{EngineConfig, Flags, Group, Key, Mode, key_slot};
 use holdfast_ids::ShardRole;
@@ -119,6 +121,19 @@ impl Executor {
         let is_refused = self.is_stale()
             && !have_all_flag(&self.core, &self.scripts, id, entry, argv, Flags::STALE);
         is_refused.then_some(Elsewhere::Refused(MASTER_DOWN))
+    }
+
+    /// Returns why a paired shard that is not the source does not execute the command.
+    fn refuses_as_standby(&self, wanted: &Wanted) -> Option<&'static str> {
+        let core = &self.core;
+        if wanted.write {
+            return Some(STANDBY_READ_ONLY);
+        }
+        if wanted.data && core.is_standby_incomplete() {
+            return Some(STANDBY_LOADING);
+        }
+        let needs_link = wanted.data && !core.settings.serves_stale_data;
+        (needs_link && self.standby.is_stale(core.now.mono_ms())).then_some(MASTER_DOWN)
     }
 
     /// Whether this node is a replica that refuses client writes.
@@ -332,6 +347,11 @@ impl Executor {
             if let Some(elsewhere) = refuses_old_reads(&self.core, has_slot) {
                 return Err(elsewhere);
             }
+        }
+        if self.core.is_standby()
+            && let Some(text) = self.refuses_as_standby(&wanted)
+        {
+            return Err(Elsewhere::Refused(text));
         }
         if (wanted.data || wanted.may_write) && self.core.would_wait_in_vain(id, wanted.may_write) {
             let may_write = wanted.may_write;

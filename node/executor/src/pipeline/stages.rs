@@ -63,6 +63,7 @@ use crate::forwarding::Gate;
 use crate::forwarding::placement::Step;
 use crate::forwarding::relay::wait_for_answers;
 use crate::rows::unknown_subcommand;
+use crate::standby::login::is_link_command;
 use crate::table::{Entry, Special};
 use crate::texts::{LOADING, NOT_LOGGED};
 use crate::{
@@ -214,6 +215,12 @@ impl Executor {
         let flags = entry.spec.flags;
         if client.is_fed && flags.has_any(ABOUT_KEYS) {
             return self.end_rejected(attempt, REPLICA_KEYSPACE);
+        }
+        if flags.has(Flags::ADMIN)
+            && !client.in_multi
+            && is_link_command(&self.core, id, entry, argv)
+        {
+            return Continue(());
         }
         // Check authentication first, so that unauthenticated clients cannot probe which commands
         // exist.

@@ -43,10 +43,18 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // file, while `valkey-cli --replica` needs the stream too. So send the stream if this node can,
     // and otherwise only the file.
     let has_file = ex.core.shard.journal.slots().is_some();
-    let streams = ex.core.leads() && !ex.core.role().has_primary();
+    let streams = ex.core.leads() && !ex.core.role().is_copy();
     let f = ex.replicas.handshake(id);
     f.rdb_only |= has_file && argv.len() == 1 && !streams;
     let has_file = has_file && f.rdb_only;
+    if ex.core.is_standby_incomplete() {
+        return ex.core.reply_error(id, crate::texts::STANDBY_LOADING);
+    }
+    if ex.core.is_standby() && !has_file {
+        return ex
+            .core
+            .reply_error(id, "NOMASTERLINK A standby serves no replication stream");
+    }
     if ex.core.follows() && !ex.is_linked() {
         return ex.core.reply_error(
             id,

@@ -78,6 +78,10 @@ pub(crate) fn follow_refusal(ex: &mut Executor, host: Option<&str>) -> Option<&'
     if host.is_none() || ex.core.role().has_primary() {
         return None;
     }
+    let replica = core.shard.journal.quorum().map(|it| it.replica());
+    if replica.is_some_and(|it| it.pairing().is_some() || it.pending_change().is_some()) {
+        return Some("ERR This shard is or has a standby. Run 'holdfast standby remove' first");
+    }
     if core.shard.journal.level() < Some(Level::ORIGINS) {
         let older = "ERR This shard can follow a primary only when all of its members run the \
              newest version";

@@ -130,7 +130,7 @@ impl FanOuts {
         let shards = self.layout.shards(routing).iter();
         let owners = shards.filter(|it| !it.slots.is_empty());
         let owners: Vec<NodeId> = owners.map(|it| it.primary).collect();
-        if !is_primary(core) || owners == self.shared_with {
+        if !is_primary(core) || core.is_standby() || owners == self.shared_with {
             return;
         }
         if self.running.values().any(|it| it.waiter.is_none()) {
