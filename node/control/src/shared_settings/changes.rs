@@ -10,7 +10,8 @@ use super::turns::Turn;
 use super::wire::Kind;
 use holdfast_executor::mailbox::ExecutorGone;
 use holdfast_executor::requests::{
-    ConcludeDraft, DraftUpkeep, ExecuteChange, FinishChange, IsTiered, ProposeDraft, SetFootprints,
+    ConcludeDraft, DraftFollowed, DraftUpkeep, ExecuteChange, FinishChange, IsTiered, ProposeDraft,
+    SetFootprints,
 };
 use holdfast_executor::settings::{Change, Footprint, Outcome, UNCERTAIN, UNRECORDED};
 use holdfast_ids::NodeId;
@@ -104,6 +105,34 @@ impl Replicator {
         }
         self.progress().is_spreading = false;
         self.finish(outcomes, is_committed).await
+    }
+
+    /// Returns whether this node is the primary that should order the changes.
+    pub fn leads_first_shard(&self) -> bool {
+        self.first_shard().is_some_and(|it| self.leads(it))
+    }
+
+    /// Takes the values of a standby's source through one turn. It must not be cancelled.
+    pub async fn follow(self: Arc<Self>, text: String) -> Result<(), String> {
+        let view = self.links.settings_view();
+        if !view.is_enabled {
+            return Err("this node has 'replicate-settings no'".into());
+        }
+        let peers = self.peers(&view).into_iter();
+        let opening =
+            Exchanges::start(self.time_limit(), peers.map(|node| self.clone().open(node)));
+        let keys = self.collect_keys().await;
+        let turn = self.await_turn().await?;
+        let drafting = self.drafting.lock().await;
+        let gone = |it: ExecutorGone| it.to_string();
+        self.executor.run(DraftUpkeep(keys)).await.map_err(gone)?;
+        let result = self.executor.run(DraftFollowed(text)).await.map_err(gone)?;
+        if !self.commit_draft(turn).await.map_err(gone)? {
+            return Err("the change was not committed in time".into());
+        }
+        drop(drafting);
+        self.spread(self.collect(opening).await.0).await;
+        result
     }
 
     /// Returns the figures of the reachable nodes, if the next changes must be checked against them.

@@ -2,6 +2,7 @@
 
 use super::Replicator;
 use super::exchange::EXCHANGE_LIMIT;
+use super::turns::STANDBY;
 use super::wire::Kind;
 use holdfast_executor::requests::{LogSettings, ReadFootprint, ReadLoggedSettings};
 use holdfast_executor::settings::{LogView, Proposal};
@@ -50,13 +51,15 @@ impl Replicator {
         Ok(())
     }
 
-    /// Waits for the turn, and returns it with the ID of the latest map.
-    async fn grant_turn(self: Arc<Self>) -> Result<(OwnedMutexGuard<()>, u64), String> {
+    /// Waits for the turn, and returns it with the ID of the latest map and the site's role.
+    async fn grant_turn(self: Arc<Self>) -> Result<(OwnedMutexGuard<()>, String), String> {
         let turn = timeout(self.time_limit(), self.turn.clone().lock_owned())
             .await
             .map_err(|_| "")?;
         let log = self.commit(Proposal::Barrier).await.ok_or("")?;
-        Ok((turn, self.take_over(log).await?.order.ok_or("")?.id))
+        let id = self.take_over(log).await?.order.ok_or("")?.id;
+        let role = if log.is_standby { STANDBY } else { "" };
+        Ok((turn, format!("{id}{role}")))
     }
 
     /// Returns the text of [`Kind::Done`] or [`Kind::Refused`]. The requester keeps `turn`.
@@ -69,9 +72,9 @@ impl Replicator {
         match kind {
             Kind::Turn => {
                 // A separate task completes a takeover even if the requester times out.
-                let (guard, id) = spawn(self.clone().grant_turn()).await.map_err(|_| "")??;
+                let (guard, grant) = spawn(self.clone().grant_turn()).await.map_err(|_| "")??;
                 *turn = Some(guard);
-                Ok(id.to_string())
+                Ok(grant)
             }
             Kind::Commit => {
                 self.commit(Proposal::Draft(text)).await.ok_or("")?;

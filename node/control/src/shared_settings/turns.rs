@@ -4,6 +4,7 @@ use super::Replicator;
 use super::changes::RETRY_DELAY;
 use super::exchange::{Exchanges, Session};
 use super::wire::Kind;
+use holdfast_executor::requests::SetFollowing;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::spawn;
@@ -18,6 +19,8 @@ use tokio::time::{sleep, timeout};
 const DOWN_LIMIT: Duration = Duration::from_millis(500);
 /// How long `HOLDFAST FINALIZE` waits for the conversion. The tools wait longer for a reply.
 const CONVERSION_LIMIT: Duration = Duration::from_secs(10);
+/// Follows the map's ID in the grant of a turn, if the site is a standby.
+pub(super) const STANDBY: &str = " standby";
 
 /// This node's turn to change the settings, at itself or at another primary. Dropping it ends it.
 pub(super) enum Turn {
@@ -47,14 +50,23 @@ impl Replicator {
             .collect()
     }
 
+    /// Passes the role in a grant to the executor, and returns the map's ID.
+    async fn note_role(&self, grant: String) -> Result<String, String> {
+        let request = SetFollowing(grant.ends_with(STANDBY));
+        self.executor.run(request).await.map_err(|_| "")?;
+        Ok(grant.trim_end_matches(STANDBY).into())
+    }
+
     async fn turn_at(self: Arc<Self>, node: NodeId) -> Result<Turn, String> {
         if node == self.links.settings_view().me {
             let mut guard = None;
-            self.answer(Kind::Turn, String::new(), &mut guard).await?;
+            let grant = self.answer(Kind::Turn, String::new(), &mut guard).await?;
+            self.note_role(grant).await?;
             return Ok(Turn::Local(guard));
         }
         let mut session = self.connect(node).await.map_err(|_| "")?;
-        let id = self.ask(&mut session, Kind::Turn, "").await?;
+        let grant = self.ask(&mut session, Kind::Turn, "").await?;
+        let id = self.note_role(grant).await?;
         let is_current = || self.map().order().is_some_and(|it| id.parse() == Ok(it.id));
         let is_current = || is_current() || injected("stale_draft_committed");
         if !is_current() {

@@ -9,7 +9,7 @@ use super::passwords::note_password;
 use super::scope::replication_switch;
 use super::sizes::Sizes;
 use super::transactions::finish_fetch;
-use super::{CONVERTING, drafts, merged};
+use super::{CONVERTING, drafts, followed, merged};
 use crate::acl::refusal::Caller;
 use crate::acl::{Access, USER_GONE};
 use crate::connection::deferred_transaction::SavedOn;
@@ -190,6 +190,9 @@ fn run_change(
     if ex.shared_settings.feed.is_some() {
         check_permission(ex, id, argv)?;
     }
+    if is_shared && followed::refuses(ex, verb, argv) {
+        return Err(followed::REFUSED.into());
+    }
     let mut reply = b"+OK\r\n".to_vec();
     match verb {
         Verb::SetUser => {
@@ -367,7 +370,7 @@ pub(super) fn record_user(ex: &mut Executor, name: &[u8], change: UserChange) {
 
 /// Revokes the keys of nodes that have left, so that a new password also locks those out. A
 /// node that is revoked by mistake registers its key again.
-fn revoke_removed_nodes(ex: &mut Executor) {
+pub(super) fn revoke_removed_nodes(ex: &mut Executor) {
     let (map, standing) = (&ex.shared_settings.state.map, &ex.shared_settings.standing);
     let known = standing.others.iter().chain([&standing.me]);
     let known: BTreeSet<Vec<u8>> = known.map(|node| node_login(*node).into()).collect();

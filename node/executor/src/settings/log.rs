@@ -28,6 +28,8 @@ pub struct LogView {
     pub sequence: u64,
     /// The latest place in the order, if this shard orders the changes.
     pub order: Option<Order>,
+    /// Whether the shard was a standby at the latest [`Proposal::Barrier`], which starts a turn.
+    pub is_standby: bool,
 }
 
 /// What a primary can commit.
@@ -59,6 +61,8 @@ pub(crate) struct Log {
     /// The map of this node's last takeover, until the log has it.
     proposed: Map,
     waiters: Vec<Waiter>,
+    /// See [`LogView::is_standby`].
+    is_standby: bool,
     /// The lineage of the cluster that this node has last left.
     pub(super) left: Option<u64>,
 }
@@ -130,6 +134,7 @@ pub(super) fn read(ex: &mut Executor) -> Option<LogView> {
             || replica.slots().owns(0)
             || ex.core.settings.mode.is_durable_server(),
         sequence: table.sequence,
+        is_standby: shared.log.is_standby,
         order: logged.filter(|_| table.is_active),
     };
     // The table may date from a cluster that this node has left.
@@ -160,6 +165,12 @@ impl Executor {
                 .then_some(logged)
         });
         own.max(logged)
+    }
+
+    /// Returns whether the values in effect include all of this node's log, and no draft.
+    pub(super) fn are_settings_settled(&self) -> bool {
+        let shared = &self.shared_settings;
+        shared.drafts.is_empty() && self.latest_order() == shared.state.map.order()
     }
 
     /// Returns `None` if this node shares no users and settings.
@@ -236,7 +247,14 @@ pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::
         is_valid.then(|| (change.into(), Some(line(&ORDER.into()))))
     };
     let (change, expected) = match proposal {
-        Proposal::Barrier => (Bytes::new(), None),
+        Proposal::Barrier => {
+            ex.shared_settings.log.is_standby = ex.core.is_standby();
+            (Bytes::new(), None)
+        }
+        // The draft was made for the other role, so a switchover would lose or undo a change.
+        Proposal::Draft(_) if ex.shared_settings.log.is_standby != ex.core.is_standby() => {
+            return None;
+        }
         Proposal::Fence => (FENCE, None),
         Proposal::TakeOver { sequence } => {
             // A shard that has been drained meanwhile may be about to dissolve.

@@ -15,6 +15,7 @@ mod edits;
 mod file_io;
 mod file_waits;
 mod files;
+mod followed;
 mod late_logins;
 mod local_users;
 mod log;
@@ -38,6 +39,8 @@ pub(crate) use changes::{execute_change, finish_change};
 pub(crate) use comparable::comparable_settings;
 pub(crate) use file_io::collect_file_results;
 pub(crate) use file_waits::await_files;
+pub use followed::followed_digest;
+pub(crate) use followed::followed_text;
 pub(crate) use late_logins::{close_logins, now_ms, revoked_at_ms};
 pub(crate) use passwords::{lacks_primaryauth, note_password, stale_passwords};
 pub(crate) use transactions::fetch_settings;
@@ -235,6 +238,10 @@ pub(crate) struct SharedSettings {
     postponed: BTreeMap<Vec<u8>, apply::News>,
     pub log: log::Log,
     pub standing: Standing,
+    /// Whether the site was a standby at this node's latest turn. A witness has no other way to know.
+    is_following: bool,
+    /// The users' part of [`followed_digest`], after the version of the users that it describes.
+    users_digest: std::cell::Cell<Option<(u64, u64)>>,
     /// The figures of the other nodes, during a turn that needs them.
     pub footprints: Vec<(NodeId, Footprint)>,
     /// A random number that distinguishes this process's revocations from all others.

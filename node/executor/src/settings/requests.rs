@@ -23,6 +23,8 @@ requests! { ex:
     ReadLoggedSettings() -> Option<LogView> { super::log::read(ex) }
     LogSettings(proposal: Proposal) -> Option<oneshot::Receiver<()>> { super::log::propose(ex, proposal) }
     DraftUpkeep(keys: Vec<(NodeId, Vec<u8>)>) -> () { super::upkeep::perform(ex, keys) }
+    SetFollowing(is_following: bool) -> () { super::followed::set_following(ex, is_following) }
+    DraftFollowed(text: String) -> Result<(), String> { super::followed::draft(ex, &text) }
     IsTiered() -> bool { ex.core.config.yes("ext-storage-enabled") || ex.core.engine.has_cold() }
     /// Returns `None` if replicated changes do not apply to this node.
     ReadFootprint() -> Option<Footprint> { crate::acl::replicates_settings(ex).then(|| Footprint::of(ex)) }

@@ -1,6 +1,7 @@
 //! Tests for replicated users, in which the test takes the place of the control thread.
 
 mod drafts;
+mod followed;
 mod rollback;
 
 use super::Test;

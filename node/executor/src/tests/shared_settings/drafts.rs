@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Delivers the map with this revision and these entries.
-fn receive(t: &mut Test, revision: u64, lines: &str) {
+pub(super) fn receive(t: &mut Test, revision: u64, lines: &str) {
     let text = format!(
         "order {} 0 '' '1 1 {:040} 1'\n{lines}",
         (1 << 50) + revision,
@@ -19,7 +19,7 @@ fn receive(t: &mut Test, revision: u64, lines: &str) {
     settings::merge_settings(&mut t.ex, Received::decode(text.lines()).expect("a map"));
 }
 
-fn commit(server: &mut Server, feed: &Feed, command: &str) {
+pub(super) fn commit(server: &mut Server, feed: &Feed, command: &str) {
     let client = server.connect(0);
     server.ask(client, &format!("{command}\n"));
     let ex = &mut server.nodes[0].t.ex;
