@@ -247,7 +247,7 @@ pub(crate) fn awaits_outcome(core: &Core, record: RecordId) -> bool {
 }
 
 /// All members would run out of memory together, so replication stops instead.
-pub(super) const LACKS_MEMORY: &str = "This shard lacks the memory for its primary's data";
+pub(crate) const LACKS_MEMORY: &str = "This shard lacks the memory for its primary's data";
 
 /// Returns whether the log can accept more data from the primary. It cannot while writes are paused
 /// for a leadership transfer.

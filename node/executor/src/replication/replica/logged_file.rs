@@ -24,6 +24,7 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::format_i64;
 use holdfast_shard::origin::Reached;
 use holdfast_shard::unit::{Place, Span, long_arguments, refer_around};
+use std::collections::VecDeque;
 
 /// Values in the primary's RDB file that exceed this size are logged in parts. As a single entry,
 /// such a value could exceed the limit on uncommitted data. This node would then lose leadership,
@@ -54,7 +55,7 @@ pub(crate) struct LongKey {
     /// The `RESTORE` command that creates the key.
     command: [Vec<Vec<u8>>; 1],
     /// The ID under which the parts of the encoded command are logged, once logging has started.
-    unit: Option<u64>,
+    pub unit: Option<u64>,
     /// How much of the encoded command has been logged.
     place: Place,
     /// If set, the key is logged as short commands instead, and `command` has no payload.
@@ -106,26 +107,21 @@ pub(crate) fn log_file_piece(
     piece: Loaded,
     start: &StreamStart,
 ) -> Taken {
-    if ex.upstream.link(link).is_none() {
+    let Some(up) = ex.upstream.linked(link) else {
         return Taken::End(SyncEnd::GivenUp);
+    };
+    let mut long = std::mem::take(&mut up.long);
+    let admitted = admit_piece(ex, &mut long, &piece);
+    if let Some(up) = ex.upstream.linked(link) {
+        up.long = long;
     }
-    if matches!(piece, Loaded::Keys(_)) && ex.core.awaits_spilling() {
-        return Taken::Later(piece);
-    }
-    let is_ready = log_long_keys(ex) && has_room_in_log(&ex.core);
-    let next = ex.upstream.link(link).and_then(|up| up.long.front());
-    let adds_data = next.is_some_and(|it| it.collection.is_some())
-        || is_ready && matches!(piece, Loaded::Keys(_));
-    if adds_data && crate::memory::margin::is_short(&ex.core) {
-        if ex.core.engine.pending_free() > 0 || !ex.core.fx.is_empty() || !has_room_in_log(&ex.core)
-        {
-            return Taken::Later(piece);
+    match admitted {
+        Ok(true) => {}
+        Ok(false) => return Taken::Later(piece),
+        Err(error) => {
+            tracing::error!("The primary's RDB file cannot be loaded: {error}");
+            return fail(&ex.upstream, error);
         }
-        tracing::error!("The primary's RDB file cannot be loaded: {LACKS_MEMORY}");
-        return fail(&ex.upstream, LACKS_MEMORY);
-    }
-    if !is_ready {
-        return Taken::Later(piece);
     }
     let refused = ex.upstream.unapplied.count;
     let Some(up) = ex.upstream.linked(link) else {
@@ -169,7 +165,7 @@ pub(crate) fn log_file_piece(
             ex.core.fx.propagate(0, &kind.load(&text));
         }
         Loaded::Keys(mut batch) => {
-            match log_keys(&mut ex.core, &mut batch) {
+            match log_keys(&mut ex.core, &mut batch, |_| true) {
                 Ok(long) => up.long.extend(long),
                 Err(error) => {
                     tracing::error!("The primary's RDB file cannot be loaded: {error}");
@@ -214,6 +210,29 @@ pub(crate) fn log_file_piece(
     Taken::Piece(None)
 }
 
+/// Continues to log the `long` keys of earlier chunks, and returns whether `piece` may follow now.
+///
+/// # Errors
+/// Fails if memory is short and waiting would not free any.
+pub(crate) fn admit_piece(
+    ex: &mut Executor,
+    long: &mut VecDeque<LongKey>,
+    piece: &Loaded,
+) -> Result<bool, &'static str> {
+    let has_keys = matches!(piece, Loaded::Keys(_));
+    if has_keys && ex.core.awaits_spilling() {
+        return Ok(false);
+    }
+    let is_ready = log_long_keys(ex, long) && has_room_in_log(&ex.core);
+    let adds_data = long.front().is_some_and(|it| it.collection.is_some()) || is_ready && has_keys;
+    if adds_data && crate::memory::margin::is_short(&ex.core) {
+        let core = &ex.core;
+        let may_free = core.engine.pending_free() > 0 || !core.fx.is_empty() || !has_room_in_log(core);
+        return may_free.then_some(false).ok_or(LACKS_MEMORY);
+    }
+    Ok(is_ready)
+}
+
 /// Returns whether the stream has stopped and memory is still nearly full. A full sync would then
 /// delete the copy, and fail as well.
 fn has_outgrown(core: &Core, reached: &Reached) -> bool {
@@ -227,7 +246,7 @@ fn fail(upstream: &Upstream, reason: &str) -> Taken {
 }
 
 /// Deletes all of the shard's keys and definitions.
-pub(super) fn empty_logged_data(ex: &mut Executor) {
+pub(crate) fn empty_logged_data(ex: &mut Executor) {
     ex.core.execute_quietly(0, &[b"FLUSHALL"]);
     ex.core.engine.catalog.clear_all();
     ex.scripts.forget_functions();
@@ -237,12 +256,13 @@ pub(super) fn empty_logged_data(ex: &mut Executor) {
     ex.note_background_writes();
 }
 
-/// Loads a batch of keys and emits a `RESTORE` effect for each. Keys with large values are
-/// returned instead, for `log_long_keys`.
-fn log_keys(core: &mut Core, batch: &mut LoadBatch) -> Result<Vec<LongKey>, String> {
+/// Loads the wanted keys of a batch and emits a `RESTORE` effect for each. Keys with large values
+/// are returned instead, for `log_long_keys`.
+pub(crate) fn log_keys(core: &mut Core, batch: &mut LoadBatch, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Vec<LongKey>, String> {
     let codec = DumpCodec::default();
     let mut long = Vec::new();
     while let Some(it) = Collection::take(core, batch) {
+ if !is_wanted(&it.key) { continue; }
         let ttl = format_i64(it.expire_at_ms.unwrap_or(0).try_into().unwrap_or(i64::MAX));
         let mut key = LongKey::new(it.db, &it.key, ttl.as_bytes(), Vec::new());
         key.collection = Some(it);
@@ -253,6 +273,7 @@ fn log_keys(core: &mut Core, batch: &mut LoadBatch) -> Result<Vec<LongKey>, Stri
     let mut refusal = None;
     let (engine, fx) = (&mut core.engine, &mut core.fx);
     let loaded = engine.load_shown(batch, |db, key, expire_at_ms, value| {
+ if !is_wanted(key) { return false; }
         if !takes_modules && matches!(value, ValueRef::Boxed(_)) {
             refusal = Some(modules::NOT_YET);
             return false;
@@ -282,9 +303,8 @@ fn log_keys(core: &mut Core, batch: &mut LoadBatch) -> Result<Vec<LongKey>, Stri
 
 /// Logs the keys from the primary's RDB file that are too large for one log entry, in parts, as
 /// far as the log has capacity. Returns whether all of them were logged.
-fn log_long_keys(ex: &mut Executor) -> bool {
-    while let Some(up) = ex.upstream.primary_conn.as_deref_mut()
-        && let Some(mut key) = up.long.pop_front()
+fn log_long_keys(ex: &mut Executor, long: &mut VecDeque<LongKey>) -> bool {
+    while let Some(mut key) = long.pop_front()
     {
         let has_room = has_room_in_log(&ex.core) && !crate::memory::margin::is_short(&ex.core);
         if let Some(it) = key.collection.take_if(|_| has_room) {
@@ -295,12 +315,12 @@ fn log_long_keys(ex: &mut Executor) -> bool {
             }
         }
         if key.collection.is_some() {
-            up.long.push_front(key);
+            long.push_front(key);
             ex.flush_effects();
             return false;
         }
         let Some(unit) = log_long_key(&mut ex.core, &mut key) else {
-            up.long.push_front(key);
+            long.push_front(key);
             return false;
         };
         // The next entry must contain only this effect.
