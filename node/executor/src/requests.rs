@@ -12,6 +12,7 @@ pub use crate::mailbox::Ask;
 pub use crate::migration::requests::*;
 pub use crate::replication::requests::*;
 pub use crate::settings::requests::*;
+pub use crate::standby::mirror::requests::*;
 pub use crate::standby::requests::*;
 
 use crate::account::Account;

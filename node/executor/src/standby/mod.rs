@@ -33,6 +33,7 @@ pub struct Leading {
 #[derive(Default)]
 pub(crate) struct Standby {
     changes: changes::Changes,
+    pub mirror: mirror::Mirror,
     peer: peer::Peer,
     kept_slots: Option<reset::KeptSlots>,
     leading: watch::Sender<Option<Leading>>,

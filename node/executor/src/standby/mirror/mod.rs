@@ -16,7 +16,7 @@ pub use records::{Mirrored, Records};
 use crate::core::Core;
 use crate::core::files::{Databases, LoadRequest};
 use crate::executor::Executor;
-use crate::persistence::pressure::holds_all_writes;
+use crate::persistence::pressure::{holds_all_writes, pending_limit};
 use crate::persistence::rdb::load::load_request;
 use crate::replication::replica::logged::has_room_in_log;
 use crate::replication::replica::logged_file::LongKey;
@@ -155,11 +155,12 @@ fn leader(core: &Core) -> Option<&Replica> {
 
 /// Returns whether nothing may be logged now. Slot records take effect when they commit, and must
 /// not delete the keys of later records.
-fn must_wait(ex: &Executor) -> bool {
+fn must_wait(ex: &mut Executor) -> bool {
     let core = &ex.core;
+ if holds_all_writes(core) { ex.huge_values.await_one(core); return true; }
     !leader(core).is_some_and(|it| it.may_mirror() && it.pending_records().is_empty())
         || !has_room_in_log(core)
-        || holds_all_writes(core)
+        || core.engine.snapshot_writable_bytes() > pending_limit(core)
         || core.pause().is_some()
 }
 
