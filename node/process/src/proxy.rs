@@ -34,6 +34,8 @@ pub enum Password {
 pub struct Options {
     /// The hosts and client ports of some nodes.
     pub seeds: Vec<(String, u16)>,
+    /// The same for the other site, if there is a standby.
+    pub standby_seeds: Vec<(String, u16)>,
     /// Empty for the default user.
     pub user: String,
     pub password: Password,
@@ -111,6 +113,7 @@ fn serve(options: Options, build: Build) -> io::Result<()> {
     crate::metrics::start_for_proxy(&config, handle.clone())?;
     let parts = Parts {
         seeds: options.seeds,
+        standby_seeds: options.standby_seeds,
         login,
         executor: handle,
         tls,

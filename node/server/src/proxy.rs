@@ -68,6 +68,13 @@ pub fn command() -> Command {
     ];
     let servers = [
         option(
+            "standby",
+            "HOST:PORT",
+            "Nodes of the other site. The proxy uses whichever site is the source",
+        )
+        .action(ArgAction::Append)
+        .value_parser(Endpoint::parse_list),
+        option(
             "user",
             "NAME",
             "The proxy's ACL user, which needs '+holdfast|nodes' [env: HOLDFAST_USER]",
@@ -123,7 +130,8 @@ pub fn command() -> Command {
 fn options(matches: &ArgMatches) -> Result<Options, String> {
     let text = |name| value::<String>(matches, name);
     let yes_no = |is_on| Some(if is_on { "yes" } else { "no" }.to_owned());
-    let nodes = connection::endpoints(matches, "nodes");
+    let sites = ["nodes", "standby"].map(|it| connection::endpoints(matches, it));
+    let nodes = sites.concat();
     nodes.iter().try_for_each(Endpoint::check_no_database)?;
     let url = Endpoint::merge(&nodes)?;
     let login = Login::find(matches, &url, None, environment);
@@ -160,9 +168,13 @@ fn options(matches: &ArgMatches) -> Result<Options, String> {
         ("tls-key-file", text("key")),
     ];
     let all = (derived.into_iter()).chain(DIRECTIVES.map(|name| (name, text(name))));
-    let places = nodes.iter().map(Endpoint::place);
+    let [seeds, standby_seeds] = sites.map(|nodes| {
+        let places = nodes.iter().map(Endpoint::place);
+        places.map(|it| (it.host, it.port)).collect::<Vec<_>>()
+    });
     Ok(Options {
-        seeds: places.map(|it| (it.host, it.port)).collect(),
+        seeds,
+        standby_seeds,
         user: login.user.unwrap_or_default(),
         password,
         splits_commands: matches.get_flag("split-commands"),

@@ -19,12 +19,16 @@ struct Known {
     listing: Arc<Listing>,
     /// The nodes to which the last link could not be opened, and why.
     failures: BTreeMap<NodeId, String>,
+    /// Whether the latest search found only nodes that cannot serve this proxy.
+    is_unusable: bool,
 }
 
 /// The nodes' addresses and the means to connect to them. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Dialer {
-    known: Arc<Mutex<Known>>,
+    /// The site whose nodes this dialer knows: 1 for `--standby`, and otherwise 0.
+    pub site: usize,
+    known: Arc<[Mutex<Known>; 2]>,
     tls: Tls,
     login: Login,
 }
@@ -32,11 +36,25 @@ pub(super) struct Dialer {
 impl Dialer {
     pub(super) fn new(tls: Tls, login: Login) -> Dialer {
         let known = Arc::default();
-        Dialer { known, tls, login }
+        Dialer {
+            site: 0,
+            known,
+            tls,
+            login,
+        }
+    }
+
+    pub(super) fn other_site(&self) -> Dialer {
+        Dialer {
+            site: 1 - self.site,
+            ..self.clone()
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known[self.site]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn is_tls(&self) -> bool {
@@ -51,6 +69,18 @@ impl Dialer {
         let mut known = self.lock();
         known.failures.retain(|id, _| listing.node(id).is_some());
         known.listing = Arc::new(listing);
+    }
+
+    pub(super) fn set_unusable(&self, is_unusable: bool) {
+        self.lock().is_unusable = is_unusable;
+    }
+
+    /// Whether no site has supplied a listing, and retrying does not help.
+    pub(super) fn has_no_usable_site(&self) -> bool {
+        [self, &self.other_site()].iter().all(|it| {
+            let known = it.lock();
+            known.is_unusable && known.listing.nodes.is_empty()
+        })
     }
 
     /// Returns why a node cannot be reached, if there is such a node.

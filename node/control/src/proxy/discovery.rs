@@ -117,11 +117,15 @@ impl Source {
         // Another system may have taken over an address. Follow it only if the operator named that
         // address, and nothing is left of the known system.
         let may_switch = is_seed && dialer.reachable().is_empty();
+        let is_other_site = |it: &Listing| {
+            !dialer.listing().nodes.is_empty() && it.overlaps(&dialer.other_site().listing())
+        };
         let problem = match listing {
             None => "is not a Holdfast server",
             Some(it) if it.has_tls_links && !dialer.is_tls() => {
                 "has 'tls-cluster yes'. Use its TLS port and --tls"
             }
+            Some(it) if is_other_site(&it) => "belongs to the other site",
             Some(it) if may_switch || it.overlaps(&dialer.listing()) => return Ok((self, it)),
             Some(_) => "belongs to another server or cluster",
         };
@@ -185,12 +189,24 @@ async fn check_new_connection(host: String, port: u16, dialer: Dialer, executor:
         tracing::warn!("Cannot open a new connection, which a failover needs: {text}");
     }
     // `run` notices if the executor has exited.
-    let _ = executor.run_now(SetProxyConnects(found.is_ok())).await;
+    let _ = executor
+        .run_now(SetProxyConnects(dialer.site, found.is_ok()))
+        .await;
+}
+
+async fn set_directory(
+    has_ldap: bool,
+    dialer: &Dialer,
+    executor: &ExecutorHandle,
+) -> Result<(), ExecutorGone> {
+    let directory = has_ldap.then(|| ldap::start(dialer, executor));
+    executor.run_now(SetDirectory(directory)).await
 }
 
 /// Passes a changed listing to the dialer and the executor.
 async fn adopt(
     listing: Listing,
+    is_active: bool,
     dialer: &Dialer,
     executor: &ExecutorHandle,
 ) -> Result<(), ExecutorGone> {
@@ -198,17 +214,17 @@ async fn adopt(
     if listing == *before {
         return Ok(());
     }
-    if listing.has_ldap != before.has_ldap {
-        let directory = listing.has_ldap.then(|| ldap::start(dialer, executor));
-        executor.run_now(SetDirectory(directory)).await?;
+    if is_active && listing.has_ldap != before.has_ldap {
+        set_directory(listing.has_ldap, dialer, executor).await?;
     }
     let nodes = listing.nodes.iter().map(|it| KnownNode {
         id: it.id,
         shard: it.shard,
+        site: dialer.site,
         host: it.hosts[0].clone(),
         port: it.port,
     });
-    let nodes = SetKnownNodes(nodes.collect());
+    let nodes = SetKnownNodes(dialer.site, nodes.collect());
     dialer.set_listing(listing);
     executor.run_now(nodes).await
 }
@@ -221,6 +237,7 @@ pub(super) async fn run(
     executor: &ExecutorHandle,
 ) -> Result<(), String> {
     let (mut source, mut problem, mut polls) = (None::<Source>, None, 0_u64);
+    let mut was_active = dialer.site == 0;
     loop {
         // A node that is cut off from the others does not learn their new addresses.
         let polled = match source.take().filter(|_| dialer.failure().is_none()) {
@@ -231,12 +248,21 @@ pub(super) async fn run(
             Some(found) => Ok(found),
             None => {
                 let found = search(seeds, dialer).await;
-                let _ = executor.run_now(SetProxyConnects(found.is_ok())).await;
+                let _ = executor
+                    .run_now(SetProxyConnects(dialer.site, found.is_ok()))
+                    .await;
                 found
             }
         };
         let mut pause = POLL_INTERVAL;
+        dialer.set_unusable(matches!(found, Err(Failure::Permanent(_))));
         problem = match found {
+            Ok((_, it))
+                if dialer.listing().nodes.is_empty()
+                    && it.overlaps(&dialer.other_site().listing()) =>
+            {
+                return Err("--standby names the same server or cluster as the arguments".into());
+            }
             Ok((replied, listing)) => {
                 polls += 1;
                 if polls.is_multiple_of(POLLS_PER_CHECK) {
@@ -250,10 +276,10 @@ pub(super) async fn run(
                 }
                 source = Some(replied);
                 // If the executor has exited, the next request fails too.
-                let _ = adopt(listing, dialer, executor).await;
+                let _ = adopt(listing, was_active, dialer, executor).await;
                 dialer.failure()
             }
-            Err(Failure::Permanent(text)) if dialer.listing().nodes.is_empty() => return Err(text),
+            Err(Failure::Permanent(text)) if dialer.has_no_usable_site() => return Err(text),
             Err(Failure::Permanent(text) | Failure::Transient(text)) => {
                 if problem.as_ref() != Some(&text) {
                     tracing::warn!("Cannot get the list of nodes, retrying: {text}");
@@ -264,8 +290,12 @@ pub(super) async fn run(
                 Some(text)
             }
         };
-        if (executor.run_now(SetProxyProblem(problem.clone())).await).is_err() {
+        let report = SetProxyProblem(dialer.site, problem.clone());
+        let Ok(is_active) = executor.run_now(report).await else {
             return Ok(());
+        };
+        if !std::mem::replace(&mut was_active, is_active) && is_active {
+            let _ = set_directory(dialer.listing().has_ldap, dialer, executor).await;
         }
         sleep(pause).await;
     }

@@ -5,6 +5,7 @@ use super::destination::{Destination, Refusal, destination, has_keys};
 use super::fast_path::plain_effect;
 use super::proxy::dispatch::{forward_info, has_prerequisites};
 use super::proxy::shards::forward_to_shards;
+use super::proxy::sites::leave_to_source;
 use super::split::{await_split, finish_split, split_transaction};
 use crate::blocking::BlockedClients;
 use crate::caching::commands::is_witness;
@@ -196,6 +197,9 @@ fn execute_here(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&[u8]]) ->
 /// Checks a command that another node has forwarded here.
 #[inline]
 fn admit_forwarded(ex: &mut Executor, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+    if ex.core.is_standby() && leave_to_source(ex, id) {
+        return Step::Done;
+    }
     let leads = ex.core.leads();
     let Some(forwarded_client) = ex.core.conns[id].forwarded_client() else {
         return Step::Here;

@@ -125,6 +125,8 @@ pub(super) struct Port {
     pub takes_clients: bool,
     /// Whether both ends use [preludes](super::preludes).
     pub has_preludes: bool,
+    /// Whether the other end is a proxy that knows both [sites](super::proxy::sites).
+    pub follows_source: bool,
     /// Bytes that the driver has yet to send.
     pub queued: Account,
     /// The free memory at the end of the last turn.
@@ -530,7 +532,7 @@ impl Forwarding {
                 ..Port::default()
             };
             if let Some(proxy) = self.proxy() {
-                proxy.put_vouchers(&mut port.out);
+                proxy.start_link(&mut port.out);
             }
             if is_wanted {
                 port.negotiate();
@@ -613,6 +615,8 @@ impl Forwarding {
                 true => primary.is_some_and(|primary| primary != *to),
                 false => uplink.had_slots && !uplink.has_slots,
             };
+            let proxy = self.peers.proxy.as_deref();
+            let is_replaced = is_replaced && !proxy.is_some_and(|it| it.may_recover_at(node));
             self.reviewed_uplinks.take_if(|_| is_replaced);
             // A node that reports that it is not the primary has ended its former sessions itself.
             if !is_replaced || uses_replicas && uplink.offer == Offer::Wait {

@@ -63,6 +63,10 @@ impl Forwarding {
         recovery: &Recovery,
     ) -> Option<Option<NodeId>> {
         let (routing, shard) = (core.shard.routing.as_deref()?, recovery.ticket.shard);
+        if let Some(proxy) = self.proxy().filter(|it| it.sites.has_standby) {
+            let to = Some(proxy.primary_of_shard(shard)?);
+            return (self.offer_of(to) != Offer::Wait).then_some(to);
+        }
         let is_foreign =
             |it: &NodeId| core.settings.mode.is_cluster() && !routing.shard.contains(it);
         let Some(old) = recovery.lost.to.filter(is_foreign) else {
@@ -94,6 +98,10 @@ impl Forwarding {
         let Some((lane, recovery)) = lane.zip(lane.and_then(|it| it.recovery.as_deref())) else {
             return false;
         };
+        if (self.proxy()).is_some_and(|it| it.is_superseded(recovery.ticket.shard)) {
+            self.abandon_recovery(core, at);
+            return true;
+        }
         let to = self.recovering_node(core, migrate, lane, recovery);
         let is_due = |to: &_| recovery.asked != Some(*to) && !lane.avoids(*to, core.now.mono_ms());
         if let Some(to) = to.filter(is_due)

@@ -7,17 +7,27 @@ use crate::mailbox::requests;
 
 requests! { ex:
     SetLinks(links: Links) -> () { ex.set_links(links) }
-    SetKnownNodes(nodes: Vec<KnownNode>) -> () { ex.forwarding.set_known_nodes(nodes) }
-    /// Sets the reason why a proxy cannot reach some or all nodes.
-    SetProxyProblem(problem: Option<String>) -> () {
+    /// Tells a starting proxy that it has a second site.
+    AddProxyStandby() -> () {
         if let Some(proxy) = ex.forwarding.proxy_mut() {
-            proxy.problem = problem;
+            proxy.sites.add_standby(ex.core.now.mono_ms());
         }
     }
+    SetKnownNodes(site: usize, nodes: Vec<KnownNode>) -> () {
+        ex.forwarding.set_known_nodes(site, nodes);
+    }
+    /// Sets the reason why a proxy cannot reach some or all nodes of a site. Returns whether that
+    /// is the active site.
+    SetProxyProblem(site: usize, problem: Option<String>) -> bool {
+        ex.forwarding.proxy_mut().is_some_and(|proxy| {
+            proxy.sites.all[site].problem = problem;
+            proxy.sites.active == site
+        })
+    }
     /// Sets whether a proxy's latest attempt to open a new connection has succeeded.
-    SetProxyConnects(connects: bool) -> () {
+    SetProxyConnects(site: usize, connects: bool) -> () {
         if let Some(proxy) = ex.forwarding.proxy_mut() {
-            proxy.connects = connects;
+            proxy.sites.all[site].connects = connects;
         }
     }
     SetShardView(view: ShardView) -> () { ex.forwarding.shard = Some(view) }

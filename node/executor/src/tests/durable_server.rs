@@ -147,12 +147,13 @@ impl Server {
             .become_proxy(false, reads_replicas.then(String::new));
         let is_cluster = self.nodes[0].t.ex.core.settings.mode.is_cluster();
         let known = endpoints().into_iter().map(|it| KnownNode {
+            site: 0,
             id: it.node,
             shard: ShardId(if is_cluster { it.node.0 } else { [9; 20] }),
             host: it.host,
             port: it.port,
         });
-        proxy.t.ex.forwarding.set_known_nodes(known.collect());
+        proxy.t.ex.forwarding.set_known_nodes(0, known.collect());
         self.nodes.push(proxy);
         self.settle();
         self.wait(200);

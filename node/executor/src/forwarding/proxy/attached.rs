@@ -3,6 +3,7 @@
 use super::logins::{ProxyLogin, UnnamedLogin};
 use super::reach::Reach;
 use super::renames;
+use super::sites::SiteRole;
 use super::users;
 use super::wire::{self, Lead, MIRRORED, Progress, Type, Wishes};
 use crate::acl::Access;
@@ -88,6 +89,7 @@ impl Attached {
 pub(crate) struct Proxies {
     links: BTreeMap<LinkId, Attached>,
     lead: Option<Lead>,
+    role: Option<SiteRole>,
     users_version: u64,
     /// The version of the users against which the proxies' logins were last checked.
     pub(super) reviewed_version: u64,
@@ -148,7 +150,9 @@ impl Proxies {
     fn update_lead(&mut self, core: &Core, serves: bool) -> bool {
         let slots = core.shard.served.owned().filter(|_| serves);
         let current = core.shard.leadership.term().zip(slots);
-        if current == self.lead.as_ref().map(|it| (it.term, &it.slots)) {
+        let role = current.and_then(|_| SiteRole::of(core));
+        let has_same_role = std::mem::replace(&mut self.role, role) == role;
+        if has_same_role && current == self.lead.as_ref().map(|it| (it.term, &it.slots)) {
             return false;
         }
         self.lead = current.map(|(term, slots)| Lead {
@@ -222,6 +226,7 @@ impl Forwarding {
                 }
             }
             _ if link.is_restricted() && port.login.is_none() => return Err(Invalid),
+            (Type::FollowsSource, _) => port.follows_source = true,
             (Type::Attach, _) => {
                 let proxy = proxies.links.entry(link).or_insert_with(|| Attached {
                     reach: link.is_restricted().then(Reach::default),
@@ -241,7 +246,9 @@ impl Forwarding {
                 let login = port.login.as_mut().ok_or(Invalid)?;
                 login.on_login(core, access, body)?;
             }
-            (Type::Voucher, _) => (port.login.as_mut().ok_or(Invalid)?).on_voucher(access, body),
+            (Type::Voucher, _) => {
+                (port.login.as_mut().ok_or(Invalid)?).on_voucher(core, access, body)
+            }
             (Type::Sync, Some(proxy)) => proxy.sync = Some(frames::number(body)),
             _ => {}
         }
@@ -315,11 +322,19 @@ impl Forwarding {
                     }
                     let changes = access.users.changes(&mut proxy.users);
                     users::put(out, &access.users, &changes, link.is_restricted());
-                    if let Some(login) = login.as_deref().filter(|_| link.is_restricted()) {
+                    if let Some(login) = login.as_deref_mut().filter(|_| link.is_restricted()) {
+                        if is_new_lead && proxies.role.is_some() {
+                            login.retry_vouchers(core, access);
+                        }
                         login.put_vouchers(core, access, &changes, out);
                     }
                     wire::put(out, Type::Directives, proxies.directives.as_bytes());
                     renames::put(out, core, link.is_restricted());
+                }
+                if port.follows_source && proxies.lead.is_some() {
+                    wire::put_with(out, Type::SiteRole, |out| {
+                        proxies.role.iter().for_each(|it| it.encode(out));
+                    });
                 }
                 wire::put_with(out, Type::Lead, |out| {
                     proxies.lead.iter().for_each(|it| it.encode(out));

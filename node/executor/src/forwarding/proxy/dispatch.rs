@@ -48,7 +48,14 @@ impl Executor {
             ),
             ("used_memory", self.core.host.used_memory() as usize),
         ];
-        for (name, value) in proxy.flat_map(|it| it.figures(&self.core)).chain(own) {
+        let now_ms = self.core.now.mono_ms();
+        let standby = proxy.clone().filter(|it| it.sites.has_standby);
+        let standby = standby.map(|it| ("standby_ok", usize::from(it.reaches_standby(now_ms))));
+        for (name, value) in proxy
+            .flat_map(|it| it.figures(&self.core))
+            .chain(own)
+            .chain(standby)
+        {
             text += &format!("proxy_{name}:{value}\r\n");
         }
         text

@@ -5,6 +5,7 @@ use super::order::Order;
 use super::owners::{self, Claim};
 use super::renames::{self, Renames, Tables};
 use super::replicas::Replicas;
+use super::sites::{SiteRole, Sites};
 use super::users;
 use super::vouchers;
 use super::wire::{self, Decision, Lead, Progress, Type, Wishes};
@@ -34,6 +35,8 @@ const SILENCE_MS: u64 = 1000;
 pub struct KnownNode {
     pub id: NodeId,
     pub shard: ShardId,
+    /// 1 if the node was found through `--standby`, and otherwise 0.
+    pub site: usize,
     pub host: String,
     /// The port for clients.
     pub port: u16,
@@ -55,6 +58,7 @@ struct Feed {
     silent_since_ms: Option<u64>,
     /// The node's report, and its position in the order of arrival.
     lead: Option<(Lead, u64)>,
+    role: Option<SiteRole>,
     is_stalled: bool,
     settings: NodeSettings,
     /// The vouchers that the node has renewed, by user name.
@@ -62,6 +66,10 @@ struct Feed {
 }
 
 impl Feed {
+    fn is_standby(&self) -> bool {
+        self.lead.is_some() && self.role.is_some_and(|it| !it.is_source)
+    }
+
     fn responds(&self, now_ms: u64) -> bool {
         self.answered > 0 && (self.silent_since_ms).is_none_or(|at| now_ms < at + SILENCE_MS)
     }
@@ -169,10 +177,7 @@ pub(crate) struct Proxy {
     pub moves: u64,
     /// The value of `moves` when the routing table was built.
     pub routed_moves: u64,
-    /// The control task's explanation of why it cannot reach nodes.
-    pub problem: Option<String>,
-    /// Whether that task's latest attempt to open a new connection has succeeded.
-    pub connects: bool,
+    pub sites: Sites,
     /// During a shutdown, when to stop waiting for replies.
     pub exit_at_ms: Option<u64>,
 }
@@ -228,6 +233,54 @@ impl Proxy {
         Some(self.nodes.get(node)?.0.shard)
     }
 
+    fn nodes_at(&self, site: usize) -> impl Iterator<Item = &(KnownNode, Feed)> {
+        self.nodes.values().filter(move |it| it.0.site == site)
+    }
+
+    pub fn is_inactive_feed(&self, link: LinkId) -> bool {
+        self.sites.has_standby
+            && self
+                .nodes_at(1 - self.sites.active)
+                .any(|it| it.1.link == Some(link))
+    }
+
+    /// Whether a shard belongs to the site that a forced promotion has replaced.
+    pub fn is_superseded(&self, shard: ShardId) -> bool {
+        self.sites.is_forced
+            && self
+                .nodes_at(1 - self.sites.active)
+                .any(|it| it.0.shard == shard)
+    }
+
+    /// Returns the primary of a shard at either site.
+    pub fn primary_of_shard(&self, shard: ShardId) -> Option<NodeId> {
+        let members = self.nodes.values().filter(|it| it.0.shard == shard);
+        let claims = members.filter_map(|(node, feed)| Some((feed.lead.as_ref()?.0.term, node.id)));
+        claims.max().map(|it| it.1)
+    }
+
+    /// Whether the link to a node must stay open after a switchover, for its last replies and
+    /// receipts.
+    pub fn may_recover_at(&self, node: &NodeId) -> bool {
+        let leads = |it| !self.is_superseded(it) && self.primary_of_shard(it) == Some(*node);
+        self.sites.has_standby && self.shard_of(node).is_some_and(leads)
+    }
+
+    /// Whether the other site is paired with the active one, accepts new connections, and has a
+    /// responding primary for every slot.
+    pub fn reaches_standby(&self, now_ms: u64) -> bool {
+        let (site, mut slots) = (1 - self.sites.active, SlotSet::new());
+        let paired = self
+            .nodes_at(site)
+            .filter(|it| it.1.is_standby() && it.1.responds(now_ms));
+        paired
+            .flat_map(|it| &it.1.lead)
+            .for_each(|it| slots.extend(&it.0.slots));
+        self.sites.are_paired()
+            && self.sites.all[site].connects
+            && slots.len() == usize::from(SLOTS)
+    }
+
     /// Whether a node runs a version that sends no `MONITOR` lines.
     pub fn has_old_nodes(&self) -> bool {
         (self.feeds()).any(|it| it.answered > 0 && it.progress.is_none())
@@ -240,7 +293,8 @@ impl Proxy {
     /// The latest sync request that a primary and all other responsive nodes have answered.
     fn answered_by_all(&self, now_ms: u64) -> u64 {
         let by_home = self.home.map_or(0, |(_, node)| self.answered_by(&node));
-        let responsive = self.feeds().filter(|it| it.responds(now_ms));
+        let feeds = self.nodes_at(self.sites.active).map(|it| &it.1);
+        let responsive = feeds.filter(|it| it.responds(now_ms));
         responsive.map(|it| it.answered).fold(by_home, u64::min)
     }
 
@@ -289,7 +343,7 @@ impl Proxy {
             self.replicas.iter_mut().for_each(|it| it.forget(node.id));
             let lost = std::mem::take(feed);
             feed.former_progress = lost.progress.or(lost.former_progress);
-            self.has_news |= lost.lead.is_some();
+            self.has_news |= lost.lead.is_some() && node.site == self.sites.active;
         }
     }
 
@@ -301,6 +355,7 @@ impl Proxy {
             return Ok(());
         };
         feed.silent_since_ms = None;
+        let is_active = node.site == self.sites.active;
         match of {
             Type::Stalled => feed.is_stalled = body == [1],
             Type::Sync => feed.answered = frames::number(body),
@@ -322,14 +377,23 @@ impl Proxy {
             Type::Verdict => self.decisions.extend([wire::verdict(body)?]),
             Type::Directives => feed.settings.directives = String::from_utf8_lossy(body).into(),
             Type::Renames => feed.settings.renames = renames::decode(body)?,
-            Type::Lead if body.is_empty() => self.has_news |= feed.lead.take().is_some(),
+            Type::SiteRole => {
+                let (role, has_started) = (SiteRole::decode(body)?, self.settings.is_some());
+                self.has_news |= std::mem::replace(&mut feed.role, role) != role && is_active;
+                self.has_news |=
+                    role.is_some_and(|it| self.sites.on_role(node.site, it, has_started));
+            }
+            Type::Lead if body.is_empty() => {
+                self.has_news |= feed.lead.take().is_some() && is_active
+            }
             Type::Lead => {
                 let lead = Lead::decode(body)?;
                 feed.settings.databases = lead.databases;
                 feed.settings.is_cluster = lead.is_cluster;
                 let slots = self.shard_slots.entry(node.shard).or_default();
-                self.moves += u64::from(std::mem::replace(slots, lead.slots.clone()) != lead.slots);
-                self.has_news |= feed.lead.as_ref().is_none_or(|it| it.0 != lead);
+                let has_moved = std::mem::replace(slots, lead.slots.clone()) != lead.slots;
+                self.moves += u64::from(is_active && has_moved);
+                self.has_news |= is_active && feed.lead.as_ref().is_none_or(|it| it.0 != lead);
                 self.has_new_settings = true;
                 feed.lead = Some((lead, arrival));
             }
@@ -338,7 +402,7 @@ impl Proxy {
             }
             Type::Progress => {
                 let progress = feed.progress.insert(Progress::decode(body)?);
-                let former = feed.former_progress.take();
+                let former = feed.former_progress.take().filter(|_| is_active);
                 self.has_missed_messages |= former.is_some_and(|it| progress.is_ahead_of(&it));
             }
             _ => {}
@@ -353,12 +417,13 @@ impl Proxy {
 
     /// Rebuilds the routing table if a node's report has arrived or was lost. Returns whether so.
     pub fn update_routing(&mut self, core: &mut Core) -> bool {
+        self.has_news |= self.sites.decide(core.now.mono_ms());
         let has_new_settings = std::mem::take(&mut self.has_new_settings);
         if !std::mem::take(&mut self.has_news) && !has_new_settings {
             return false;
         }
         self.routed_moves = self.moves;
-        let claims = owners::current(self.nodes.values().filter_map(|(node, feed)| {
+        let mut claims = owners::current(self.nodes.values().filter_map(|(node, feed)| {
             feed.lead.as_ref().map(|(lead, arrival)| Claim {
                 node: node.id,
                 shard: node.shard,
@@ -366,6 +431,10 @@ impl Proxy {
                 lead,
             })
         }));
+        claims.retain(|it| {
+            let (node, feed) = &self.nodes[&it.node];
+            self.sites.is_used(node.site) && !feed.is_standby()
+        });
         let mut claimed = SlotSet::new();
         (claims.iter()).for_each(|it| claimed.extend(&it.lead.slots));
         self.covers_slots = claimed.len() == usize::from(SLOTS);
@@ -376,7 +445,12 @@ impl Proxy {
             return true;
         };
         let indexes: BTreeMap<NodeId, usize> = self.nodes.keys().copied().zip(0..).collect();
-        let owner = |slot| Some(before.owner(slot)?.node).filter(|it| indexes.contains_key(it));
+        let is_used = |id: &NodeId| {
+            self.nodes
+                .get(id)
+                .is_some_and(|it| it.0.site == self.sites.active)
+        };
+        let owner = |slot| Some(before.owner(slot)?.node).filter(is_used);
         let owned = owners::assign(&claims, owner).map(|(slot, node)| (slot, indexes[&node]));
         let endpoints = self.nodes.values().map(|(it, _)| endpoint_of(it));
         let mut routing = Routing::new(before.me, endpoints.collect(), owned);
@@ -474,7 +548,11 @@ impl Proxy {
         self.waiters.get(&id)?.decision.clone()
     }
 
-    pub fn put_vouchers(&self, out: &mut Vec<u8>) {
+    /// Appends the messages that follow the greeting on every link.
+    pub fn start_link(&self, out: &mut Vec<u8>) {
+        if self.sites.has_standby {
+            wire::put(out, Type::FollowsSource, &[]);
+        }
         (self.vouchers.values()).for_each(|it| wire::put(out, Type::Voucher, it));
     }
 
@@ -501,7 +579,10 @@ impl Proxy {
             ("connected_nodes", connected.count()),
             ("primaries", self.responsive_primaries(now_ms).count()),
             ("all_slots_served", self.reaches_all(now_ms).into()),
-            ("new_connections_ok", self.connects.into()),
+            (
+                "new_connections_ok",
+                self.sites.all[self.sites.active].connects.into(),
+            ),
         ]
     }
 
@@ -511,11 +592,18 @@ impl Proxy {
             return None;
         }
         let is_mute = |feed: &Feed| feed.asked > 0 && feed.answered == 0;
-        let cause = match self.nodes.values().find(|(_, feed)| is_mute(feed)) {
+        let site = self.sites.active;
+        let cause = match self.nodes_at(site).find(|(_, feed)| is_mute(feed)) {
+            _ if self.nodes_at(site).any(|it| it.1.is_standby()) => {
+                "a switchover is unfinished, or only the standby responds"
+            }
             Some((KnownNode { host, port, .. }, _)) => {
                 &format!("{host}:{port} is busy, or runs a version that does not support proxies")
             }
-            None => self.problem.as_deref().unwrap_or("none has been elected"),
+            None => self.sites.all[site]
+                .problem
+                .as_deref()
+                .unwrap_or("none has been elected"),
         };
         Some(format!("The proxy reaches no primary: {cause}"))
     }
@@ -589,12 +677,13 @@ impl Forwarding {
         since_ms().unwrap_or(u64::MAX)
     }
 
-    /// Replaces the list of nodes to which a proxy keeps feed links.
-    pub(crate) fn set_known_nodes(&mut self, nodes: Vec<KnownNode>) {
+    /// Replaces one site's nodes, to which a proxy keeps feed links.
+    pub(crate) fn set_known_nodes(&mut self, site: usize, nodes: Vec<KnownNode>) {
         let Some(proxy) = self.proxy_mut() else {
             return;
         };
-        let mut former = std::mem::take(&mut proxy.nodes);
+        let former = proxy.nodes.extract_if(.., |_, it| it.0.site == site);
+        let mut former: BTreeMap<_, _> = former.collect();
         for node in nodes {
             // A link to a former address may take seconds to fail, so replace it.
             let is_same = |it: &KnownNode| (&it.host, it.port) == (&node.host, node.port);
@@ -603,7 +692,8 @@ impl Forwarding {
             (proxy.nodes).insert(node.id, (node, feed.unwrap_or_default()));
         }
         (proxy.shard_slots).retain(|shard, _| proxy.nodes.values().any(|it| it.0.shard == *shard));
-        (proxy.has_news, proxy.next_tick_ms) = (true, 0);
+        proxy.has_news |= site == proxy.sites.active;
+        proxy.next_tick_ms = 0;
         for (node, _) in former.values().filter(|it| it.1.link.is_some()) {
             proxy.replicas.iter_mut().for_each(|it| it.forget(node.id));
         }

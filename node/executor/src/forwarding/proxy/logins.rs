@@ -75,11 +75,11 @@ impl ProxyLogin {
         proven.chain(access.users.open()).collect()
     }
 
-    pub fn on_voucher(&mut self, access: &Access, voucher: &[u8]) {
+    pub fn on_voucher(&mut self, core: &Core, access: &Access, voucher: &[u8]) {
         let name = vouchers::user_of(voucher);
         let users = access.users.get(self.user).zip(access.users.find(name));
         match users {
-            Some((proxy, (id, user))) if vouchers::is_valid(access, proxy, user, voucher) => {
+            Some((proxy, (id, user))) if vouchers::is_valid(core, access, proxy, user, voucher) => {
                 self.clients.insert(id);
                 self.unverified.remove(name);
             }
@@ -89,6 +89,12 @@ impl ProxyLogin {
                 self.unverified.insert(name.into(), voucher.into());
             }
             _ => {}
+        }
+    }
+
+    pub fn retry_vouchers(&mut self, core: &Core, access: &Access) {
+        for voucher in std::mem::take(&mut self.unverified).into_values() {
+            self.on_voucher(core, access, &voucher);
         }
     }
 
@@ -220,9 +226,7 @@ impl Forwarding {
             }
             if let Some(login) = &mut port.login {
                 login.clients.retain(|it| access.users.get(*it).is_some());
-                for voucher in std::mem::take(&mut login.unverified).into_values() {
-                    login.on_voucher(access, &voucher);
-                }
+                login.retry_vouchers(core, access);
             }
         }
         revoked

@@ -21,6 +21,7 @@
 //! - [`replicas`]: which reads go to which replica.
 //! - [`denials`]: reports rejected logins and commands to the primary's `ACL LOG`.
 //! - [`owners`]: derives the routing table from the nodes' reports.
+//! - [`sites`]: chooses between a source and its standby.
 //! - [`merge`]: combines the replies of a cluster's shards.
 
 pub(crate) mod attached;
@@ -35,6 +36,7 @@ mod reach;
 mod renames;
 mod replicas;
 pub(super) mod shards;
+pub(crate) mod sites;
 pub(crate) mod turn;
 mod users;
 pub(crate) mod vouchers;

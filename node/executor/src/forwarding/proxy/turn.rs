@@ -64,6 +64,10 @@ pub(crate) fn on_feed_message(
         return Ok(());
     };
     proxy.on_message(link, of, body)?;
+    if proxy.is_inactive_feed(link) {
+        // A standby's events repeat those of its source.
+        return Ok(());
+    }
     let core = &mut ex.core;
     match of {
         Type::Published => {

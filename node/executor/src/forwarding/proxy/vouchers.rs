@@ -9,6 +9,9 @@
 //! A voucher is therefore useless to other proxy users, and expires when the user or its passwords
 //! are deleted. Primaries renew the vouchers of attached proxies when the users change, so logins
 //! outlast a password rotation and the removal of the issuer.
+//!
+//! The two sites of a standby share no node keys. A paired shard therefore adds tags whose key
+//! derives from that of the pairing.
 
 use crate::acl::Access;
 use crate::core::Core;
@@ -19,6 +22,7 @@ use holdfast_ids::NodeId;
 
 /// A voucher covers this many of the user's newest passwords.
 const TAGS_MAX: usize = 8;
+const PAIRED_TAGS_MAX: usize = 4;
 
 fn key_of(access: &Access, node: NodeId) -> Option<[u8; 32]> {
     match access.shared_logins().of(node_login(node).as_bytes())? {
@@ -30,6 +34,13 @@ fn key_of(access: &Access, node: NodeId) -> Option<[u8; 32]> {
 fn own_key(core: &Core, access: &Access) -> Option<(NodeId, [u8; 32])> {
     let me = core.shard.routing.as_deref()?.me;
     Some((me, key_of(access, me)?))
+}
+
+fn paired_tags(core: &Core, access: &Access, proxy: &User, user: &User) -> Vec<PasswordHash> {
+    core.pairing().map_or_else(Vec::new, |it| {
+        let key = PasswordHash::of(&[&b"voucher"[..], &it.terms.key.secret[..]].concat());
+        tags(access, key.as_bytes(), proxy, user)
+    })
 }
 
 /// Returns whether this node has shared a key with the others.
@@ -57,6 +68,12 @@ pub(super) fn issue(core: &Core, access: &Access, proxy: &User, user: &User) -> 
     for tag in tags(access, &key, proxy, user).iter().take(TAGS_MAX) {
         text += &format!(" {}", tag.to_hex());
     }
+    for tag in paired_tags(core, access, proxy, user)
+        .iter()
+        .take(PAIRED_TAGS_MAX)
+    {
+        text += &format!(" {}", tag.to_hex());
+    }
     Some([user.name(), text.as_bytes()].concat())
 }
 
@@ -65,12 +82,23 @@ pub(super) fn user_of(voucher: &[u8]) -> &[u8] {
     voucher.split(|it| *it == b' ').next().unwrap_or_default()
 }
 
-pub(super) fn is_valid(access: &Access, proxy: &User, user: &User, voucher: &[u8]) -> bool {
+pub(super) fn is_valid(
+    core: &Core,
+    access: &Access,
+    proxy: &User,
+    user: &User,
+    voucher: &[u8],
+) -> bool {
     let mut words = voucher.split(|it| *it == b' ').skip(1);
-    let issuer = words.next().and_then(NodeId::parse);
-    issuer.and_then(|it| key_of(access, it)).is_some_and(|key| {
-        let valid = tags(access, &key, proxy, user);
-        let mut shown = words.take(TAGS_MAX).filter_map(PasswordHash::from_hex);
-        shown.any(|tag| valid.iter().any(|it| it.matches(&tag)))
-    })
+    let mut valid = paired_tags(core, access, proxy, user);
+    if let Some(key) = words
+        .next()
+        .and_then(|it| key_of(access, NodeId::parse(it)?))
+    {
+        valid.extend(tags(access, &key, proxy, user));
+    }
+    let mut shown = words
+        .take(TAGS_MAX + PAIRED_TAGS_MAX)
+        .filter_map(PasswordHash::from_hex);
+    shown.any(|tag| valid.iter().any(|it| it.matches(&tag)))
 }

@@ -70,6 +70,10 @@ wire_enum! {
         /// From a primary, if the proxy's [`Wishes`] allow it: the [users](super::users) that have
         /// changed since its last message about them.
         ChangedUsers = 25,
+        /// To the node, at the start of every link: the proxy knows both [sites](super::sites).
+        FollowsSource = 26,
+        /// To such a proxy, before `Lead`: the primary's role, or nothing if it is not paired.
+        SiteRole = 27,
     }
 }
 
