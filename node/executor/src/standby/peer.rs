@@ -86,7 +86,9 @@ pub(super) fn on_report(ex: &mut Executor, report: Report) {
                 kind: ProblemKind::TwoSources,
                 text: "Both sites accept writes".into(),
             }),
-            false => (report.problem).filter(|_| own.role.is_source() && !theirs.role.is_source()),
+            false => (report.problem).filter(|_| {
+                own.copy == theirs.copy && own.role.is_source() && !theirs.role.is_source()
+            }),
         };
         peer.reported_problem = problem.map(|it| (it, now_ms));
     }

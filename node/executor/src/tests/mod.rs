@@ -53,6 +53,7 @@ mod script_memory;
 mod session;
 mod shared_settings;
 mod snapshot;
+mod standby_roles;
 mod suspects;
 mod tiering;
 mod unauthenticated;

@@ -126,6 +126,15 @@ fn guide_conversion(options: &Options) -> Result<(), String> {
         .map(|place| Peer::new(Server::at(place, &options.node.target)))
         .collect();
     reach_all(&mut peers, REACH_TIMEOUT.min(options.timeout))?;
+    // A witness does not know the pairing.
+    for peer in &mut peers {
+        let info = (peer.info(&["INFO"])).map_err(|error| format!("{}: {error}", peer.place))?;
+        if info.get("standby_role").is_some() && !Node::read(&info).is_clustered {
+            return Err(
+                "This server is or has a standby. Run 'holdfast standby remove' first".into(),
+            );
+        }
+    }
     let mut screen = Screen::new();
     if !Node::read(&info).is_clustered {
         for text in cluster_mode_warnings(&mut first).map_err(failed)? {

@@ -1,0 +1,264 @@
+//! Tests of `HOLDFAST STANDBY` and of the roles that it assigns ([`crate::standby`]).
+
+use super::Test;
+use super::logged::ask;
+use crate::connection::ConnId;
+use crate::durability::{apply_committed, take_leadership};
+use crate::journal::mock_group::{Group, ME};
+use crate::journal::quorum::QuorumJournal;
+use crate::requests::{NotePeerReport, ReportStandby};
+use holdfast_feed::{Position, Tag};
+use holdfast_ids::ShardId;
+use holdfast_raft_log::{Committed, Leadership, LeadershipId};
+use holdfast_shard::entry::Level;
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::ShardSlots;
+use holdfast_standby::{Action, Change, Key, Progress, Report, Request, Role, Terms};
+use std::sync::Arc;
+
+const OWN: ShardId = ShardId([9; 20]);
+const PEER: ShardId = ShardId([8; 20]);
+const SECRET: [u8; 32] = [7; 32];
+const READ_ONLY: &str = "-READONLY You can't write against a standby.\n";
+
+fn terms() -> Terms {
+    Terms {
+        key: Key {
+            id: 1,
+            secret: SECRET,
+        },
+        pairs: vec![(OWN, PEER)],
+        ..Terms::default()
+    }
+}
+
+/// The leader of a shard whose log the test commits.
+struct Site {
+    t: Test,
+    group: Group,
+    admin: ConnId,
+    term: u64,
+    index: u64,
+}
+
+impl Site {
+    fn new() -> Site {
+        let (mut t, group) = (
+            Test::with(false, &[("durability", "quorum")]),
+            Group::default(),
+        );
+        let replica = Replica::new(ME, ShardSlots::new(OWN)).at_level(Level::NEWEST);
+        t.ex.set_journal(QuorumJournal::new(replica, Arc::new(group.clone().into())).into());
+        let admin = t.connect();
+        let mut site = Site {
+            t,
+            group,
+            admin,
+            term: 0,
+            index: 0,
+        };
+        site.elect();
+        site
+    }
+
+    fn source() -> Site {
+        let mut site = Site::new();
+        assert_eq!(
+            site.change(Action::Pair {
+                generation: 1,
+                copy: 1,
+                terms: terms()
+            }),
+            "+OK\n"
+        );
+        assert_eq!(site.change(Action::Copied), "+OK\n");
+        site
+    }
+
+    /// Starts the next term, which loses the uncommitted entries.
+    fn elect(&mut self) {
+        self.term += 1;
+        let (term, first_index) = (self.term, self.index);
+        let leadership = Leadership::Leader(LeadershipId { term, first_index });
+        self.group.play().follow(None, term);
+        self.group.play().leadership = leadership;
+        self.group.play().lease = Some(term);
+        assert!(!take_leadership(&mut self.t.ex, leadership));
+    }
+
+    fn commit(&mut self) {
+        self.t.ex.end_turn();
+        while !self.group.play().proposed.is_empty() {
+            let payload = Some(self.group.play().proposed.remove(0));
+            self.index += 1;
+            let entry = Committed {
+                index: self.index,
+                term: self.term,
+                leader: ME,
+                payload,
+            };
+            assert!(
+                apply_committed(&mut self.t.ex, [entry].into())
+                    .fault
+                    .is_none()
+            );
+            self.t.ex.end_turn();
+        }
+    }
+
+    fn call(&mut self, id: ConnId, request: &Request) -> String {
+        let mut bytes = Vec::new();
+        holdfast_resp::write::command(&mut bytes, &request.to_args());
+        self.t.send_bytes(id, &bytes);
+        self.t.read(id)
+    }
+
+    fn propose(&mut self, action: Action) -> String {
+        let generation = self.t.ex.core.pairing().map_or(0, |it| it.generation);
+        self.call(
+            self.admin,
+            &Request::Change(Box::new(Change {
+                id: 1,
+                generation,
+                action,
+            })),
+        )
+    }
+
+    fn change(&mut self, action: Action) -> String {
+        self.propose(action) + &self.run("")
+    }
+
+    fn run(&mut self, lines: &str) -> String {
+        self.t.send(self.admin, lines);
+        self.commit();
+        self.t.read(self.admin)
+    }
+
+    fn report(&mut self) -> Report {
+        self.t.request(ReportStandby()).unwrap()
+    }
+
+    fn receive_report(&mut self, generation: u64, role: Role) {
+        let mut report = self.report();
+        let pairing = report.pairing.as_mut().unwrap();
+        (report.shard, pairing.peer) = (PEER, OWN);
+        (pairing.generation, pairing.role) = (generation, role);
+        self.t.request(NotePeerReport(report));
+        self.commit();
+    }
+}
+
+#[test]
+fn writes_stop_when_the_demotion_is_proposed() {
+    let mut site = Site::source();
+    assert_eq!(site.run("SET k v\nSET brief v PX 50\n"), "+OK\n+OK\n");
+    let [blocked, large] = [(); 2].map(|()| site.t.connect());
+    site.t.send(blocked, "BLPOP list 0\n");
+    let value = "x".repeat(2_000_000);
+    site.t
+        .send(large, &format!("*3\n$3\nSET\n$1\nk\n$2000000\n{value}\n"));
+    let end = site.t.ex.core.executed_position();
+
+    assert_eq!(site.propose(Action::Demote), "");
+    assert_eq!(ask(&mut site.t, "SET k w\n"), READ_ONLY);
+    assert_eq!(site.run(""), "+OK\n");
+    assert_eq!([blocked, large].map(|id| site.t.read(id)), [READ_ONLY; 2]);
+    site.elect();
+    site.t.drive(3, 200);
+    assert_eq!(site.run("GET k\nGET brief\n"), "$1\nv\n$-1\n");
+    assert!(
+        site.run("EVAL \"redis.call('del','k')\" 0\n")
+            .starts_with("-READONLY")
+    );
+    assert!(
+        site.run("REPLICAOF localhost 13050\n")
+            .contains("standby remove")
+    );
+    assert_eq!(site.t.ex.core.executed_position(), end);
+
+    assert_eq!(site.change(Action::Resume), "+OK\n");
+    assert_eq!(site.run("SET k w\n"), "+OK\n");
+}
+
+#[test]
+fn a_lost_demotion_fails_and_writes_continue() {
+    let mut site = Site::source();
+    assert_eq!(site.propose(Action::Demote), "");
+    site.elect();
+    assert!(site.run("").starts_with("-TRYAGAIN"));
+    assert_eq!(site.run("SET k v\n"), "+OK\n");
+}
+
+#[test]
+fn a_reset_deletes_data_only_on_request() {
+    let mut site = Site::new();
+    let reset = |replace| Action::Reset {
+        generation: 1,
+        copy: 1,
+        terms: terms(),
+        slots: Default::default(),
+        replace,
+    };
+    site.run("SET k v\n");
+    assert!(site.change(reset(false)).contains("--replace"));
+    assert_eq!(site.change(reset(true)), "+OK\n");
+    let report = site.report();
+    assert!(!report.has_data && !report.is_resetting);
+    assert!(site.run("GET k\n").starts_with("-LOADING"));
+}
+
+#[test]
+fn the_key_permits_only_the_commands_of_a_link() {
+    let mut site = Site::source();
+    assert_eq!(site.run("CONFIG SET requirepass secret\n"), "+OK\n");
+    let link = site.t.connect();
+    let remove = Change {
+        id: 1,
+        generation: 1,
+        action: Action::Remove,
+    };
+    for (request, expected) in [
+        (Request::Login([0; 32]), "-WRONGPASS"),
+        (Request::Status, "-NOAUTH"),
+        (Request::Login(SECRET), "+OK"),
+        (Request::Status, "$"),
+        (Request::Change(Box::new(remove)), "-NOPERM"),
+    ] {
+        let reply = site.call(link, &request);
+        assert!(reply.starts_with(expected), "{reply}");
+    }
+    site.t.send(link, "GET k\n");
+    assert!(site.t.read(link).starts_with("-NOAUTH"));
+    assert_eq!(site.change(Action::Remove), "+OK\n");
+    assert!(site.call(link, &Request::Status).starts_with("-NOAUTH"));
+}
+
+#[test]
+fn reports_give_the_lag_and_fence_a_former_source() {
+    let mut site = Site::source();
+    assert_eq!(site.report().lag_ms, None);
+    let position = Position::after(OWN, site.index, Tag(0));
+    site.receive_report(
+        1,
+        Role::Mirror(Progress::At {
+            position,
+            complete_ms: 0,
+        }),
+    );
+    assert_eq!(site.report().lag_ms, Some(0));
+    site.t.pass(3000);
+    assert_eq!(site.report().lag_ms, Some(3000));
+
+    let (since, fork) = (Position::after(PEER, 1, Tag(0)), Some(position));
+    site.receive_report(
+        3,
+        Role::Source {
+            is_copied: true,
+            since,
+            fork,
+        },
+    );
+    assert_eq!(site.run("SET k v\n"), READ_ONLY);
+    assert_eq!(site.report().lag_ms, None);
+}
