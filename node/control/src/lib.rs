@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! event_loop
-//! startup
+//! startup  standby
 //! report  requests  forming  shared_settings
 //! migration  leadership  upgrade  error
 //! membership
@@ -46,6 +46,7 @@ mod requests;
 mod sentinel;
 mod settings;
 mod shared_settings;
+mod standby;
 mod startup;
 pub mod survivor;
 pub mod sync_files;

@@ -257,5 +257,9 @@ impl Control {
         self.watchdog.limit.set(timeout_ms);
         self.env.settings.on_config(config);
         self.migrations.configure(&self.env.settings);
+        if let Some(shared) = &self.standby_credentials {
+            let new = &self.env.settings.credentials;
+            shared.send_if_modified(|it| std::mem::replace(it, new.clone()) != *new);
+        }
     }
 }

@@ -49,6 +49,8 @@ use holdfast_raft_log::disk::Disk;
 use inbox::Inbox;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use crate::peers::Credentials;
+use tokio::sync::watch;
 use tracing::warn;
 
 /// The dependencies of the control thread.
@@ -105,6 +107,7 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
         // The executor may already have stopped.
         let _ = executor.begin_now(SetStarting(None)).await;
         control.start_replicator();
+        control.start_standby_link();
         tokio::spawn(readiness::announce(
             control.shards.groups(),
             control.settings_catch_up.take(),
@@ -148,6 +151,8 @@ struct Control {
     replicator: Option<Arc<Replicator>>,
     /// The task in which `replicator` fetches the changes that this node has missed.
     settings_catch_up: Option<tokio::task::JoinHandle<()>>,
+    /// Set on a durable data node. Dropping it ends the standby link.
+    standby_credentials: Option<watch::Sender<Credentials>>,
     upgrade: Upgrade,
     reports: Reports,
     #[cfg(not(madsim))]
@@ -250,6 +255,15 @@ impl Control {
         if self.settings_catch_up.is_none() {
             self.settings_catch_up = self.replicator.clone().map(|it| tokio::spawn(it.start()));
         }
+    }
+
+    fn start_standby_link(&mut self) {
+        if self.env.settings.witness {
+            return;
+        }
+        let (sender, credentials) = watch::channel(self.env.settings.credentials.clone());
+        self.standby_credentials = Some(sender);
+        holdfast_raft_log::spawn(crate::standby::run(self.env.executor.clone(), credentials, self.migrations.directory.clone(), self.replicator.clone(), self.files.clone()));
     }
 
     fn request_handler(&mut self) -> requests::Handler<'_> {

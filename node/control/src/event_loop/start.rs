@@ -79,6 +79,7 @@ impl Control {
             sentinel: None,
             replicator: None,
             settings_catch_up: None,
+            standby_credentials: None,
             upgrade: Upgrade::new(),
             reports: Reports::new(parts.files.clone()),
             #[cfg(not(madsim))]

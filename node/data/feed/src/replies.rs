@@ -85,6 +85,16 @@ impl Batch {
         Ok(batch)
     }
 
+    /// Returns where to continue, if the start of an encoded batch shows that it has more.
+    pub fn continuation(start: &[u8]) -> Option<Position> {
+        let mut input = Bytes::copy_from_slice(start);
+        let mut fields = Fields(&mut input);
+        fields.version().ok()?;
+        fields.slots().ok()?;
+        let next = fields.position().ok()?;
+        (fields.array().ok()? != [0]).then_some(next)
+    }
+
     /// Returns a copy in which the records have the clock's times instead of their commit times.
     pub fn with_clock_times(&self) -> Batch {
         let mut batch = self.clone();

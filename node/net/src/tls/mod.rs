@@ -257,13 +257,7 @@ mod handle {
                 .then(|| self.with(|s| s.contexts.as_ref().and_then(|c| c.nodes.clone())))?
         }
 
-        /// Returns the configuration for outgoing connections to other nodes, or `None` for plain
-        /// TCP.
-        pub(super) fn connecting(&self, link: Link) -> Option<Arc<ClientConfig>> {
-            self.is_for(link).then(|| self.outgoing())?
-        }
-
-        /// Like `connecting`, but also while no link uses TLS.
+        /// Returns the configuration for outgoing connections to other nodes, if there is a CA.
         pub(super) fn outgoing(&self) -> Option<Arc<ClientConfig>> {
             self.with(|s| s.contexts.as_ref().and_then(|c| c.outgoing.clone()))
         }

@@ -127,7 +127,15 @@ impl Tls {
         if !self.is_for(link) {
             return Ok(PeerStream::Tcp(stream));
         }
-        let config = self.connecting(link).ok_or_else(not_configured)?;
+        self.encrypt(stream).await
+    }
+
+    /// Performs the client handshake, whether or not the links between nodes use TLS.
+    ///
+    /// # Errors
+    /// Fails if the node has no certificates, or if the handshake fails or times out.
+    pub async fn encrypt(&self, stream: TcpStream) -> io::Result<PeerStream> {
+        let config = self.outgoing().ok_or_else(not_configured)?;
         let name = rustls::pki_types::ServerName::from(stream.peer_addr()?.ip());
         let connector = tokio_rustls::TlsConnector::from(config);
         let stream = within_limit(connector.connect(name, Transport::Tcp(stream))).await?;
@@ -187,6 +195,12 @@ impl Tls {
     /// # Errors
     /// Always fails, because the simulator has no TLS.
     pub async fn check(&self, _host: &str, _port: u16) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// # Errors
+    /// Always fails, because the simulator has no TLS.
+    pub async fn encrypt(&self, _stream: TcpStream) -> io::Result<PeerStream> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
