@@ -7,6 +7,7 @@ pub mod links;
 pub mod rates;
 pub mod relay;
 pub mod replica_reads;
+pub mod standby;
 
 use std::time::{Duration, Instant};
 

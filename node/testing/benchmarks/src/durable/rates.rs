@@ -70,14 +70,12 @@ pub fn forwarding(report: &mut Report) {
     assert_eq!(cluster.primary(), nodes[1], "the primary has changed");
 }
 
-pub fn proxy(report: &mut Report) {
-    report.table("Proxy", METHOD, &["proxy", "direct"]);
-    let mut cluster = new_cluster();
-    let nodes = cluster.add_durable_server();
-    let (primary, port) = (cluster.primary(), free_port());
+/// Starts a proxy, and returns it with its port once it accepts writes.
+pub fn start_proxy(arguments: &[String]) -> (Process, u16) {
+let port = free_port();
     let mut command = Command::new(holdfast_tool());
     command.arg("proxy");
-    command.args(nodes.map(|node| format!("127.0.0.1:{}", cluster.port(node))));
+    command.args(arguments);
     command.args(["--port", &port.to_string()]);
     let mut proxy = Process(
         command
@@ -93,6 +91,15 @@ pub fn proxy(report: &mut Report) {
         );
         text(&Client::connect(port).ok()?.try_run("SET key value").ok()?)
     });
+(proxy, port)
+}
+
+pub fn proxy(report: &mut Report) {
+    report.table("Proxy", METHOD, &["proxy", "direct"]);
+    let mut cluster = new_cluster();
+    let nodes = cluster.add_durable_server();
+let primary = cluster.primary();
+let (proxy, port) = start_proxy(&nodes.map(|node| format!("127.0.0.1:{}", cluster.port(node))));
     let (ports, pids) = (
         [port, cluster.port(primary)],
         [proxy.0.id(), cluster.pid(primary)],
