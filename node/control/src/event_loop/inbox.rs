@@ -115,7 +115,10 @@ impl Inbox {
                     }
                     reply(executor, token, text);
                 }
-                (Some(ToControl::Log(token, ..)), Some(executor)) => {
+                (
+                    Some(ToControl::Log(token, ..) | ToControl::Standby(token, _)),
+                    Some(executor),
+                ) => {
                     reply(executor, token, format!("-{LOADING}\r\n").into_bytes());
                 }
                 (Some(ToControl::Publish { .. }), _) if self.kept.len() >= PUBLISHED_MAX => {}

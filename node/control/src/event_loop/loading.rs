@@ -216,7 +216,9 @@ impl Loading<'_> {
             ToControl::Command { ref argv, .. } if knows_topology && is_query(argv) => {
                 self.control.on_message(message);
             }
-            ToControl::Command { token, .. } | ToControl::Log(token, ..)
+            ToControl::Command { token, .. }
+            | ToControl::Log(token, ..)
+            | ToControl::Standby(token, _)
                 if elapsed >= LOADING_REPLY_DELAY =>
             {
                 let text = format!("-{LOADING}\r\n");

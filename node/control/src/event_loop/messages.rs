@@ -8,7 +8,7 @@ use crate::migration::Migrations;
 use crate::migration::held::{self, HeldContext};
 use crate::migration::jobs::Migration;
 use crate::peers::directory::Directory;
-use crate::reply::{is_command, refuse, reply};
+use crate::reply::{encode, error, is_command, refuse, reply};
 use crate::requests::{forget, leave};
 use crate::{migration, proxy, replica_link};
 use bytes::Bytes;
@@ -64,6 +64,16 @@ impl Control {
             (ToControl::Report(to), _) => self.reporter().report(to),
             (ToControl::Log(token, request, pools), _) => {
                 spawn(serve_command(executor, shard(), pools, token, *request));
+            }
+            (ToControl::Standby(token, request), _) => {
+                let holdfast_standby::Request::Probe { address, is_tls } = *request else {
+                    return refuse(&executor, token, "syntax error");
+                };
+                let tls = self.env.settings.credentials.tls.clone();
+                spawn(async move {
+                    let result = crate::standby::probe(&tls, &address, is_tls).await;
+                    reply(&executor, token, encode(result.map_err(error)));
+                });
             }
             (ToControl::ReadLog(read), _) => {
                 spawn(serve_read(executor, shard(), *read));

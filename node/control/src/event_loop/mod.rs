@@ -28,6 +28,7 @@ use crate::membership::member::MemberEvent;
 use crate::membership::{Shards, id_files};
 use crate::migration::Migrations;
 use crate::migration::sockets::Sockets;
+use crate::peers::Credentials;
 use crate::report::{Reporter, Reports};
 use crate::requests::{self, Requests};
 use crate::sentinel::Sentinel;
@@ -49,7 +50,6 @@ use holdfast_raft_log::disk::Disk;
 use inbox::Inbox;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use crate::peers::Credentials;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -263,7 +263,13 @@ impl Control {
         }
         let (sender, credentials) = watch::channel(self.env.settings.credentials.clone());
         self.standby_credentials = Some(sender);
-        holdfast_raft_log::spawn(crate::standby::run(self.env.executor.clone(), credentials, self.migrations.directory.clone(), self.replicator.clone(), self.files.clone()));
+        holdfast_raft_log::spawn(crate::standby::run(
+            self.env.executor.clone(),
+            credentials,
+            self.migrations.directory.clone(),
+            self.replicator.clone(),
+            self.files.clone(),
+        ));
     }
 
     fn request_handler(&mut self) -> requests::Handler<'_> {

@@ -23,13 +23,18 @@ const LINE_BYTES_MAX: u64 = 4096;
 const STEP_BYTES: usize = 256 << 10;
 const NOT_RESP: Malformed = Malformed("reply: check the port, and whether it uses TLS");
 
-async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -> Result<T, Failure> {
+async fn within<T>(
+    limit: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> Result<T, Failure> {
     let result = tokio::time::timeout(limit, step).await;
-    result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| match error.kind() {
-        // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
-        io::ErrorKind::InvalidData => Failure::Tls(error.to_string()),
-        _ => Failure::Unreachable(error.to_string()),
-    })
+    result
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        .map_err(|error| match error.kind() {
+            // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
+            io::ErrorKind::InvalidData => Failure::Tls(error.to_string()),
+            _ => Failure::Unreachable(error.to_string()),
+        })
 }
 
 fn closed() -> Failure {
@@ -58,19 +63,41 @@ impl Client {
         set_low_latency(&socket);
         reset_on_close(&socket);
         let stream = match is_tls {
-            true => within(TIMEOUT, tls.encrypt(socket)).await?,
+            true => {
+                within(TIMEOUT, tls.encrypt(socket))
+                    .await
+                    .map_err(|failure| match failure {
+                        Failure::Unreachable(why) => {
+                            Failure::Unreachable(format!("TLS handshake: {why}"))
+                        }
+                        failure => failure,
+                    })?
+            }
             false => socket.into(),
         };
-        Ok(Client { stream: BufReader::new(stream), timeout: TIMEOUT, reply: Vec::new(), missing: 0 })
+        Ok(Client {
+            stream: BufReader::new(stream),
+            timeout: TIMEOUT,
+            reply: Vec::new(),
+            missing: 0,
+        })
     }
 
     /// Connects as a link, and also returns the node's report.
-    pub async fn log_in(tls: &Tls, address: &str, terms: &Terms) -> Result<(Client, Report), Failure> {
+    pub async fn log_in(
+        tls: &Tls,
+        address: &str,
+        terms: &Terms,
+    ) -> Result<(Client, Report), Failure> {
         let mut client = Client::dial(tls, address, terms.is_tls).await?;
-        client.send(&Request::Login(terms.key.secret).to_args()).await?;
+        client
+            .send(&Request::Login(terms.key.secret).to_args())
+            .await?;
         client.send(&Request::Status.to_args()).await?;
         client.receive().await.map_err(|failure| match failure {
-            Failure::Reply(FeedError::Other(why)) if why.starts_with("WRONGPASS") => Failure::Rejected(why),
+            Failure::Reply(FeedError::Other(why)) if why.starts_with("WRONGPASS") => {
+                Failure::Rejected(why)
+            }
             failure => failure,
         })?;
         let report = Report::decode(&client.receive().await?)?;
@@ -91,7 +118,12 @@ impl Client {
 
     /// Returns the content of the next reply.
     pub async fn receive(&mut self) -> Result<Bytes, Failure> {
-        let len = self.peek(usize::MAX).await?.strip_suffix(b"\r\n").ok_or(NOT_RESP)?.len();
+        let len = self
+            .peek(usize::MAX)
+            .await?
+            .strip_suffix(b"\r\n")
+            .ok_or(NOT_RESP)?
+            .len();
         Ok(Bytes::from(std::mem::take(&mut self.reply)).slice(..len))
     }
 
@@ -138,8 +170,16 @@ impl Client {
 
 /// Executes `HOLDFAST STANDBY PROBE`. There is no key yet, so a demand for a login is a success.
 pub(crate) async fn probe(tls: &Tls, address: &str, is_tls: bool) -> Result<(), Failure> {
-    match Client::dial(tls, address, is_tls).await?.call(&["PING"]).await {
-        Err(Failure::Reply(FeedError::Other(why))) if why.starts_with("NOAUTH") || why.starts_with("NOPERM") => Ok(()),
+    match Client::dial(tls, address, is_tls)
+        .await?
+        .call(&["PING"])
+        .await
+    {
+        Err(Failure::Reply(FeedError::Other(why)))
+            if why.starts_with("NOAUTH") || why.starts_with("NOPERM") =>
+        {
+            Ok(())
+        }
         // The node is loading or busy, or is a standby that serves no reads.
         Err(Failure::Reply(FeedError::TryAgain(_))) => Ok(()),
         Err(Failure::Reply(FeedError::Other(why))) if why.starts_with("MASTERDOWN") => Ok(()),

@@ -20,16 +20,36 @@ const WINDOW: u64 = 8;
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Copies the node at `address`, and returns the position from which its log continues.
-pub(super) async fn run(link: &Link, address: &str, session: u64, request: LoadRequest) -> Result<Position, Failure> {
+pub(super) async fn run(
+    link: &Link,
+    address: &str,
+    session: u64,
+    request: LoadRequest,
+) -> Result<Position, Failure> {
     let snapshot = pin(link, address).await?;
-    info!("Copying {} bytes from the source at {address}", snapshot.len);
+    info!(
+        "Copying {} bytes from the source at {address}",
+        snapshot.len
+    );
     link.problem.send_replace(None);
     slots::follow(link, session, &snapshot.slots, None).await?;
-    while !link.executor.run(BeginCopy(session, Box::new(snapshot.clone()))).await?? {
+    while !link
+        .executor
+        .run(BeginCopy(session, Box::new(snapshot.clone())))
+        .await??
+    {
         sleep(POLL).await;
     }
-    let (input, pieces) = link.files.open_fed(request, Some(snapshot.len)).map_err(Failure::other)?;
-    let download = Download { snapshot: &snapshot, pieces, offset: 0, window: WINDOW };
+    let (input, pieces) = link
+        .files
+        .open_fed(request, Some(snapshot.len))
+        .map_err(Failure::other)?;
+    let download = Download {
+        snapshot: &snapshot,
+        pieces,
+        offset: 0,
+        window: WINDOW,
+    };
     try_join(download.run(link, address), log(link, session, input)).await?;
     info!("The copy of the source is complete");
     Ok(snapshot.position)
@@ -46,7 +66,11 @@ async fn pin(link: &Link, address: &str) -> Result<Snapshot, Failure> {
     let contact = link.leader.subscribe();
     loop {
         match client.call(&request).await {
-            Err(Failure::Reply(FeedError::TryAgain(_))) if matches!(contact.has_changed(), Ok(false)) => sleep(RETRY).await,
+            Err(Failure::Reply(FeedError::TryAgain(_)))
+                if matches!(contact.has_changed(), Ok(false)) =>
+            {
+                sleep(RETRY).await
+            }
             reply => return Ok(Snapshot::decode(reply?)?),
         }
     }
@@ -69,7 +93,9 @@ impl Download<'_> {
                 progress = (self.offset, Instant::now());
             }
             match result {
-                Err(Failure::Unreachable(_)) if progress.1.elapsed() < RESUME_TIMEOUT => sleep(4 * RETRY).await,
+                Err(Failure::Unreachable(_)) if progress.1.elapsed() < RESUME_TIMEOUT => {
+                    sleep(4 * RETRY).await
+                }
                 result => result?,
             }
         }

@@ -7,7 +7,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use holdfast_executor::core::routing::is_local;
 use holdfast_executor::requests::{ChangePairing, NoteLinkProblem, NotePeerReport, ReportStandby};
 use holdfast_executor::standby::mirror::MirrorError;
-use holdfast_standby::{ADDRESSES_MAX, Action, Pairing, Problem, ProblemKind, Progress, READER, Report, Request, Role, Wire};
+use holdfast_feed::FeedError;
+use holdfast_standby::{
+    ADDRESSES_MAX, Action, Pairing, Problem, ProblemKind, Progress, READER, Report, Request, Role,
+    Wire,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -58,27 +62,49 @@ async fn round(link: &Link, leader: &mut Option<(String, Client)>) -> Result<(),
     *leader = None;
     let (address, mut client) = search(link).await?;
     link.leader.send_replace(Some(address.clone()));
-    greet(link, &address, &mut client).await.map_err(|it| it.problem(&address))?;
+    greet(link, &address, &mut client)
+        .await
+        .map_err(|it| it.problem(&address))?;
     *leader = Some((address, client));
     Ok(())
 }
 
 async fn greet(link: &Link, address: &str, client: &mut Client) -> Result<(), Failure> {
-    let own = link.executor.run(ReportStandby()).await?.map_err(|_| MirrorError::Ended)?;
+    let own = link
+        .executor
+        .run(ReportStandby())
+        .await?
+        .map_err(|_| MirrorError::Ended)?;
     let pairing = own.pairing.clone().ok_or(MirrorError::Ended)?;
-    let peer = Report::decode(&client.call(&Request::Hello(Box::new(own)).to_args()).await?)?;
+    let peer = Report::decode(
+        &client
+            .call(&Request::Hello(Box::new(own)).to_args())
+            .await?,
+    )?;
     if !peer.is_leader || peer.shard != pairing.peer {
         return Err(not_leader());
     }
-    let (addresses, is_source) = (reachable(&peer.addresses, address), is_source_of(&pairing, &peer));
+    let (addresses, is_source) = (
+        reachable(&peer.addresses, address),
+        is_source_of(&pairing, &peer),
+    );
     link.executor.run(NotePeerReport(peer)).await?;
     if !addresses.is_empty() && addresses != pairing.learned {
         // The next round repeats a change that fails.
         let change = pairing.change(Action::Learn { addresses });
         drop(link.executor.run(ChangePairing(change)).await?);
     }
-    if is_source && let Role::Mirror(Progress::At { position, complete_ms }) = pairing.role {
-        let ack = holdfast_feed::Request::Ack { name: READER.into(), position, time_ms: complete_ms };
+    if is_source
+        && let Role::Mirror(Progress::At {
+            position,
+            complete_ms,
+        }) = pairing.role
+    {
+        let ack = holdfast_feed::Request::Ack {
+            name: READER.into(),
+            position,
+            time_ms: complete_ms,
+        };
         match client.call(&ack.words()).await {
             // The mirror itself reports a position that the source rejects.
             Ok(_) | Err(Failure::Reply(_)) => {}
@@ -94,7 +120,9 @@ fn reachable(addresses: &[String], origin: &str) -> Vec<String> {
     let translate = |address: &String| match split(address)? {
         (_, 0) => None,
         // A loopback address refers to the machine of the node that replied.
-        (host, port) if host.is_empty() || (is_local(host) && !is_local(origin)) => Some(format!("{origin}:{port}")),
+        (host, port) if host.is_empty() || (is_local(host) && !is_local(origin)) => {
+            Some(format!("{origin}:{port}"))
+        }
         _ => Some(address.clone()),
     };
     let sorted: BTreeSet<String> = addresses.iter().filter_map(translate).collect();
@@ -108,11 +136,20 @@ enum Found {
 }
 
 async fn visit(link: &Link, pairing: &Pairing, address: &str) -> Result<Found, Failure> {
-    let (client, report) = Client::log_in(&link.credentials.tls, address, &pairing.terms).await?;
+    let (mut client, report) =
+        Client::log_in(&link.credentials.tls, address, &pairing.terms).await?;
     if report.shard == pairing.peer && report.is_leader {
         return Ok(Found::Leader(Box::new(client)));
     }
-    Ok(Found::Referral(reachable(&report.addresses, address)))
+    let named = match report.shard == pairing.peer {
+        true => report.addresses,
+        false => Vec::decode(
+            &client
+                .call(&Request::Locate(pairing.peer).to_args())
+                .await?,
+        )?,
+    };
+    Ok(Found::Referral(reachable(&named, address)))
 }
 
 /// Tries all known addresses at once, so that dead nodes do not delay the search.
@@ -133,15 +170,29 @@ async fn search(link: &Link) -> Result<(String, Client), Option<Problem>> {
                 members.extend(named.clone());
                 addresses = named;
             }
-            Some((Err(failure), address)) => problems.extend(failure.problem(&address).map(|it| (address, it))),
+            // A witness cannot help, and is no cause of the failure.
+            Some((Err(Failure::Reply(FeedError::NoLog(_))), _)) => {}
+            Some((Err(failure), address)) => {
+                problems.extend(failure.problem(&address).map(|it| (address, it)))
+            }
             None => break,
         }
     }
     // Report the most specific failure, preferably of one of the peer's own nodes.
-    problems.sort_by_key(|(address, it)| (!members.contains(address), it.kind == ProblemKind::Unreachable));
+    problems.sort_by_key(|(address, it)| {
+        (
+            !members.contains(address),
+            it.kind == ProblemKind::Unreachable,
+        )
+    });
     let leaderless = Problem {
         kind: ProblemKind::Unreachable,
-        text: format!("shard {} at the other site has no primary", pairing.peer),
+        text: format!(
+            "found no primary of shard {} at the other site",
+            pairing.peer
+        ),
     };
-    Err(Some(problems.into_iter().next().map_or(leaderless, |it| it.1)))
+    Err(Some(
+        problems.into_iter().next().map_or(leaderless, |it| it.1),
+    ))
 }

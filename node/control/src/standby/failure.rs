@@ -36,7 +36,9 @@ impl Failure {
             Failure::Rejected(_) => ProblemKind::Rejected,
             Failure::Mirror(MirrorError::Ended) => return None,
             Failure::Mirror(MirrorError::Memory) => ProblemKind::Full,
-            Failure::Mirror(MirrorError::Failed(_) | MirrorError::Diverged(_)) => ProblemKind::Apply,
+            Failure::Mirror(MirrorError::Failed(_) | MirrorError::Diverged(_)) => {
+                ProblemKind::Apply
+            }
         })
     }
 
@@ -46,7 +48,10 @@ impl Failure {
             Failure::Mirror(_) => self.to_string(),
             _ => format!("{address}: {self}"),
         };
-        Some(Problem { kind: self.kind()?, text: text.replace(char::is_control, " ") })
+        Some(Problem {
+            kind: self.kind()?,
+            text: text.replace(char::is_control, " "),
+        })
     }
 }
 

@@ -43,7 +43,9 @@ pub(super) async fn follow(link: &Link) {
         let problem = result.as_ref().err().and_then(|it| it.problem(&leader));
         let is_copy = link.pairing().role.is_incomplete();
         retry = match problem.as_ref().map(|it| it.kind) {
-            Some(ProblemKind::Full | ProblemKind::Apply) if is_copy => (retry * 2).clamp(RETRY_MAX, COPY_RETRY_MAX),
+            Some(ProblemKind::Full | ProblemKind::Apply) if is_copy => {
+                (retry * 2).clamp(RETRY_MAX, COPY_RETRY_MAX)
+            }
             Some(_) if is_copy || link.problem.borrow().is_some() => RETRY_MAX.min(retry * 2),
             _ => RETRY,
         };
@@ -60,7 +62,11 @@ pub(super) async fn follow(link: &Link) {
 
 /// Follows the node at `address`, until there may be a better one.
 async fn session(link: &Link, address: &str) -> Result<(), Failure> {
-    let plan = link.executor.run(BeginMirror()).await?.ok_or(MirrorError::Ended)?;
+    let plan = link
+        .executor
+        .run(BeginMirror())
+        .await?
+        .ok_or(MirrorError::Ended)?;
     let position = match plan.position {
         Some(position) => position,
         None => copy::run(link, address, plan.session, plan.request).await?,
@@ -87,8 +93,19 @@ async fn session(link: &Link, address: &str) -> Result<(), Failure> {
 }
 
 /// Reads until the end of the log of a node that does not lead.
-async fn read(mut client: Client, from: Position, batches: mpsc::Sender<Batch>) -> Result<(), Failure> {
-    let request = |position| Request::Read(Read { start: Start::At(position), block_ms: BLOCK_MS, bytes: READ_BYTES_MAX }).words();
+async fn read(
+    mut client: Client,
+    from: Position,
+    batches: mpsc::Sender<Batch>,
+) -> Result<(), Failure> {
+    let request = |position| {
+        Request::Read(Read {
+            start: Start::At(position),
+            block_ms: BLOCK_MS,
+            bytes: READ_BYTES_MAX,
+        })
+        .words()
+    };
     client.timeout = DATA_TIMEOUT;
     client.send(&request(from)).await?;
     while let Ok(permit) = batches.reserve().await {

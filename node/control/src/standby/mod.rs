@@ -76,7 +76,9 @@ pub(crate) async fn run(
             loop {
                 leading.changed().await.ok()?;
                 match &*leading.borrow_and_update() {
-                    Some(it) if identity(it) == identity(&first) => link.pairing.send_replace(it.pairing.clone()),
+                    Some(it) if identity(it) == identity(&first) => {
+                        link.pairing.send_replace(it.pairing.clone())
+                    }
                     _ => return Some(()),
                 };
             }
@@ -114,7 +116,11 @@ impl Link {
     /// Waits until the peer's leader has been found, and returns its last known address.
     async fn leader(&self) -> String {
         let mut leader = self.leader.subscribe();
-        let found = leader.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        let found = leader
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|it| it.clone());
         found.expect("the link owns the sender")
     }
 
@@ -131,7 +137,9 @@ impl Link {
         let own = self.pairing();
         let (client, report) = Client::log_in(&self.credentials.tls, address, &own.terms).await?;
         if !is_source_of(&own, &report) {
-            return Err(FeedError::TryAgain("The node is not the source of this copy".into()).into());
+            return Err(
+                FeedError::TryAgain("The node is not the source of this copy".into()).into(),
+            );
         }
         Ok((client, report))
     }

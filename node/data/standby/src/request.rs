@@ -2,6 +2,7 @@
 
 use crate::{Change, Report, Wire};
 use holdfast_feed::Malformed;
+use holdfast_ids::ShardId;
 
 #[derive(Clone, PartialEq, Eq)]
 pub enum Request {
@@ -15,6 +16,8 @@ pub enum Request {
     Login([u8; 32]),
     /// `HELLO report` returns the receiver's [`Report`].
     Hello(Box<Report>),
+    /// `LOCATE shard` returns the addresses of the nodes that are listed as that shard's primary.
+    Locate(ShardId),
     /// `SETTINGS` returns the users and settings that a standby follows.
     Settings,
 }
@@ -31,6 +34,7 @@ impl Request {
             }
             Request::Login(secret) => ("LOGIN", vec![secret.to_vec()]),
             Request::Hello(report) => ("HELLO", vec![report.encode()]),
+            Request::Locate(shard) => ("LOCATE", vec![shard.encode()]),
             Request::Settings => ("SETTINGS", vec![]),
         };
         ["HOLDFAST", "STANDBY", name]
@@ -57,6 +61,7 @@ impl Request {
             },
             (b"LOGIN", [secret]) => Request::Login((*secret).try_into().map_err(|_| SYNTAX)?),
             (b"HELLO", [report]) => Request::Hello(Box::new(Report::decode(report)?)),
+            (b"LOCATE", [shard]) => Request::Locate(ShardId::decode(shard)?),
             (b"SETTINGS", []) => Request::Settings,
             _ => return Err(SYNTAX),
         })

@@ -22,6 +22,7 @@ fn check_permission(ex: &Executor, id: ConnId, request: &Request) -> Result<(), 
     match (request, ex.core.is_standby_link(id)) {
         (Request::Login(_), _)
         | (Request::Status | Request::Hello(_) | Request::Settings, true) => Ok(()),
+        (Request::Locate(_), true) => Ok(()),
         (_, true) => Err(crate::texts::NOT_FOR_LINK),
         (Request::Hello(_) | Request::Settings, false) => {
             Err("NOPERM Only a standby link may send this command")
@@ -59,6 +60,7 @@ fn execute(ex: &mut Executor, id: ConnId, request: Request) -> Result<(), String
             login::log_in(&mut ex.core, id, &secret)?;
             write::ok(ex.core.out(id));
         }
+        Request::Locate(shard) => super::discovery::locate(&mut ex.core, id, shard),
         Request::Settings => {
             let text = crate::settings::followed_text(ex)
                 .ok_or("TRYAGAIN The settings are being changed")?;

@@ -5,6 +5,7 @@
 
 mod changes;
 pub(crate) mod commands;
+mod discovery;
 pub(crate) mod login;
 pub mod mirror;
 mod peer;

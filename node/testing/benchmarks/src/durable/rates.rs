@@ -72,7 +72,7 @@ pub fn forwarding(report: &mut Report) {
 
 /// Starts a proxy, and returns it with its port once it accepts writes.
 pub fn start_proxy(arguments: &[String]) -> (Process, u16) {
-let port = free_port();
+    let port = free_port();
     let mut command = Command::new(holdfast_tool());
     command.arg("proxy");
     command.args(arguments);
@@ -91,15 +91,15 @@ let port = free_port();
         );
         text(&Client::connect(port).ok()?.try_run("SET key value").ok()?)
     });
-(proxy, port)
+    (proxy, port)
 }
 
 pub fn proxy(report: &mut Report) {
     report.table("Proxy", METHOD, &["proxy", "direct"]);
     let mut cluster = new_cluster();
     let nodes = cluster.add_durable_server();
-let primary = cluster.primary();
-let (proxy, port) = start_proxy(&nodes.map(|node| format!("127.0.0.1:{}", cluster.port(node))));
+    let primary = cluster.primary();
+    let (proxy, port) = start_proxy(&nodes.map(|node| format!("127.0.0.1:{}", cluster.port(node))));
     let (ports, pids) = (
         [port, cluster.port(primary)],
         [proxy.0.id(), cluster.pid(primary)],

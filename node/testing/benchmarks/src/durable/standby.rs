@@ -34,7 +34,8 @@ impl Site {
         let mut cluster = new_cluster();
         let nodes = cluster.plan_durable_server();
         let relays = nodes.map(|node| relay::delayed(cluster.port(node), ROUND_TRIP));
-        let list = nodes.map(|it| format!("127.0.0.1:{}@{}", relays[it.0], cluster.cluster_port(it)));
+        let list =
+            nodes.map(|it| format!("127.0.0.1:{}@{}", relays[it.0], cluster.cluster_port(it)));
         for node in nodes {
             let bus = cluster.cluster_port(node);
             cluster.configure(node, &format!("cluster-announce-port {}", relays[node.0]));
@@ -45,25 +46,40 @@ impl Site {
         cluster.wait_complete(3);
         cluster.wait_settled([nodes[0], nodes[1]], nodes[2]);
         let primary = cluster.primary();
-        Site { port: cluster.port(primary), address: format!("127.0.0.1:{}", relays[0]), cluster }
+        Site {
+            port: cluster.port(primary),
+            address: format!("127.0.0.1:{}", relays[0]),
+            cluster,
+        }
     }
 
     fn freeze(&self, is_frozen: bool) {
-        self.cluster.nodes().for_each(|node| self.cluster.pause(node, is_frozen));
+        self.cluster
+            .nodes()
+            .for_each(|node| self.cluster.pause(node, is_frozen));
     }
 }
 
 fn run_tool(arguments: &[&str]) {
     let mut command = Command::new(holdfast_tool());
     command.arg("standby").args(arguments).arg("--yes");
-    let status = command.stdout(Stdio::null()).status().expect("holdfast starts");
+    let status = command
+        .stdout(Stdio::null())
+        .status()
+        .expect("holdfast starts");
     assert!(status.success(), "holdfast standby {arguments:?}: {status}");
 }
 
 /// Returns a source and its standby.
 fn start_pair() -> [Site; 2] {
     let sites = [Site::start(), Site::start()];
-    run_tool(&["create", "--from", &sites[0].address, "--to", &sites[1].address]);
+    run_tool(&[
+        "create",
+        "--from",
+        &sites[0].address,
+        "--to",
+        &sites[1].address,
+    ]);
     catch_up(&sites);
     sites
 }
@@ -71,7 +87,9 @@ fn start_pair() -> [Site; 2] {
 /// Waits until the standby has all writes so far.
 fn catch_up([source, standby]: &[Site; 2]) {
     let (mark, mut client) = (connect(source.port).ask("INCR mark"), connect(standby.port));
-    wait("the standby", || text(&client.run("GET mark")).filter(|it| *it == mark));
+    wait("the standby", || {
+        text(&client.run("GET mark")).filter(|it| *it == mark)
+    });
 }
 
 fn write_rate() -> u64 {
@@ -95,7 +113,12 @@ pub fn lag(report: &mut Report) {
         let now = begin.elapsed().as_micros().to_string();
         encode(out, &[b"SET", b"time", now.as_bytes()]);
     };
-    let writer = Probe { port: source.port, command: &stamp, interval: SAMPLE_INTERVAL, timeout: TIME_LIMIT };
+    let writer = Probe {
+        port: source.port,
+        command: &stamp,
+        interval: SAMPLE_INTERVAL,
+        timeout: TIME_LIMIT,
+    };
     let (mut client, mut ages) = (connect(standby.port), Vec::new());
     while_loaded(&writes(source.port), || {
         probe::during(&[writer], || {
@@ -110,14 +133,20 @@ pub fn lag(report: &mut Report) {
     ages.sort();
     assert!(ages[0] >= ROUND_TRIP / 2, "the link bypasses the relays");
     let metrics = ["median lag", "p99 lag", "highest lag"].map(|name| Metric(name, "ms"));
-    report.rows(&case(), metrics, &[[50.0, 99.0, 100.0].map(|it| millis(percentile(&ages, it)))]);
+    report.rows(
+        &case(),
+        metrics,
+        &[[50.0, 99.0, 100.0].map(|it| millis(percentile(&ages, it)))],
+    );
 }
 
 pub fn transfer(report: &mut Report) {
     let method = "Pipelined writes, until each site has them all, at a round trip of 70 ms.";
     report.table("Transfer to a standby", method, &["standby", "source"]);
     let (sites, bytes) = (start_pair(), scaled(500_000_000));
-    let values: Vec<_> = (0..1000).map(|seed| data_sets::text(seed, VALUE_BYTES as usize)).collect();
+    let values: Vec<_> = (0..1000)
+        .map(|seed| data_sets::text(seed, VALUE_BYTES as usize))
+        .collect();
     let (begin, relayed) = (Instant::now(), relay::bytes());
     let writes = (0..bytes / VALUE_BYTES).zip(values.iter().cycle());
     pipe::send_all(sites[0].port, 500, writes, |pipe, (n, value)| {
@@ -126,13 +155,20 @@ pub fn transfer(report: &mut Report) {
     let committed = begin.elapsed();
     catch_up(&sites);
     let rates = [begin.elapsed(), committed].map(|it| bytes as f64 / 1e6 / it.as_secs_f64());
-    assert!(relay::bytes() - relayed >= bytes, "the link bypasses the relays");
+    assert!(
+        relay::bytes() - relayed >= bytes,
+        "the link bypasses the relays"
+    );
     report.row("values of 10 kB", Metric("throughput", "MB/s"), &rates);
 }
 
 pub fn latency(report: &mut Report) {
     let method = "`SET` of 100 bytes at the source. Both sites share the machine and its disk.";
-    report.table("Write latency with a standby", method, &["with a standby", "without"]);
+    report.table(
+        "Write latency with a standby",
+        method,
+        &["with a standby", "without"],
+    );
     let (sites, alone) = (start_pair(), Site::start());
     for (state, is_frozen) in [("healthy", false), ("frozen", true)] {
         sites[1].freeze(is_frozen);
@@ -153,17 +189,35 @@ pub fn switchover(report: &mut Report) {
     let [first, second] = sites.each_ref().map(|it| it.address.clone());
     let (_proxy, port) = rates::start_proxy(&[first, "--standby".into(), second]);
     let increment = |out: &mut Vec<u8>, _| encode(out, &[b"INCR", b"count"]);
-    let writer = [Probe { port, command: &increment, interval: SAMPLE_INTERVAL, timeout: TIME_LIMIT }];
+    let writer = [Probe {
+        port,
+        command: &increment,
+        interval: SAMPLE_INTERVAL,
+        timeout: TIME_LIMIT,
+    }];
     let (mut pauses, mut count) = (Vec::new(), 0);
-    for target in sites.iter().rev().cycle().take(setting("ROUNDS", ROUNDS) as usize) {
+    for target in sites
+        .iter()
+        .rev()
+        .cycle()
+        .take(setting("ROUNDS", ROUNDS) as usize)
+    {
         let switch = || run_tool(&["switchover", "--to", &target.address]);
         let (samples, _) = while_loaded(&writes(port), || probe::during(&writer, switch));
-        assert!(samples.iter().all(|it| it.error.is_none()), "{}", probe::failures(&samples));
+        assert!(
+            samples.iter().all(|it| it.error.is_none()),
+            "{}",
+            probe::failures(&samples)
+        );
         count += samples.len();
         assert_eq!(connect(target.port).ask("GET count"), count.to_string());
         pauses.push(probe::longest(&samples));
     }
     pauses.sort();
     let metrics = ["median pause", "longest pause"].map(|name| Metric(name, "ms"));
-    report.rows(&case(), metrics, &[[50.0, 100.0].map(|it| millis(percentile(&pauses, it)))]);
+    report.rows(
+        &case(),
+        metrics,
+        &[[50.0, 100.0].map(|it| millis(percentile(&pauses, it)))],
+    );
 }
