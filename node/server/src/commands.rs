@@ -3,7 +3,7 @@
 use crate::{generate, proxy};
 use holdfast_admin::{
     backup, config, enable_tls, form, local_cluster, log, make_cluster, make_durable, migrate,
-    operate, restore, status, upgrade,
+    operate, restore, standby, status, upgrade,
 };
 use holdfast_args::{Arg, Command, ValueHint, flag, option};
 use holdfast_offline::{check_aof, check_rdb, log_entry, rebuild};
@@ -69,6 +69,7 @@ static TOOLS: &[Tool] = &[
     tool("form", form::command, |_, args| form::run(args)),
     tool("enable-tls", enable_tls::command, |_, args| enable_tls::run(args)),
     tool("migrate", migrate::command, |_, args| migrate::run(args)),
+    tool("standby", standby::command, |_, args| standby::run(args)),
     tool("backup", backup::command, |_, args| backup::run(args)),
     tool("restore", restore::command, |_, args| restore::run(args)),
     tool("log", log::command, |_, args| log::run(args)),

@@ -16,5 +16,6 @@ pub mod make_durable;
 pub mod migrate;
 pub mod operate;
 pub mod restore;
+pub mod standby;
 pub mod status;
 pub mod upgrade;

@@ -1,0 +1,93 @@
+//! What `holdfast standby create` verifies before it changes anything.
+
+use super::site::{Shard, Site, in_parallel};
+use crate::common::command_line::parse_place;
+use crate::common::memory::Memory;
+use holdfast_standby::Request;
+use std::time::Duration;
+
+/// Longer than a node waits for the address that it probes.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The log format level that introduced standbys.
+const FORMAT_LEVEL_MIN: u32 = 11;
+
+/// Checks versions, modes and permissions.
+pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
+    let (source, standby) = (&from.name, &to.name);
+    if from.shards.iter().any(|it| to.shard(it.id).is_ok()) {
+        return Err(format!(
+            "{source} and {standby} belong to the same deployment"
+        ));
+    }
+    if from.cluster.is_server() != to.cluster.is_server() {
+        return Err(format!("only one of {source} and {standby} is a cluster"));
+    }
+    let levels = from.cluster.reports().map(|it| it.format_level);
+    let level = levels.fold(FORMAT_LEVEL_MIN, u32::max);
+    for site in [from, to] {
+        if let Some(old) = site
+            .cluster
+            .running()
+            .find(|it| it.reports(|it| it.format_level < level))
+        {
+            return Err(format!(
+                "{} runs an earlier release. Upgrade it first",
+                old.name
+            ));
+        }
+        for shard in &site.shards {
+            site.running(shard)
+                .take(1)
+                .try_for_each(|it| shard.connect(it).map(drop))?;
+        }
+    }
+    let data_nodes = from.cluster.reports().filter(|it| !it.me.is_witness);
+    let databases = data_nodes.map(|it| it.databases).max().unwrap_or(0);
+    for node in to.cluster.running() {
+        if let Some(report) = &node.report
+            && !report.me.is_witness
+            && report.databases != databases
+        {
+            let (name, directive) = (&node.name, report.databases_directive());
+            return Err(format!(
+                "{name} needs '{directive} {databases}', like the source"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each node of `mirror` can hold the data of `source`.
+pub fn capacity(source: &Shard, to: &Site, mirror: &Shard) -> Result<(), String> {
+    let memory = |shard: &Shard, node: &str| {
+        let info = shard.connect(node)?.0.text(&["INFO"]);
+        let info = info.map_err(|error| format!("{node}: {error}"))?;
+        Ok::<_, String>(Memory::read(&info.into()))
+    };
+    let needed = memory(source, &source.nodes[0])?.dataset;
+    to.running(mirror)
+        .try_for_each(|it| memory(mirror, it)?.check_fits(&parse_place(it)?, needed))
+}
+
+/// Checks that each node of a shard can connect to each node of its peer, since any of them can lead.
+pub fn links(
+    (site, shard): (&Site, &Shard),
+    (other, peer): (&Site, &Shard),
+    is_tls: bool,
+) -> Result<(), String> {
+    let results = in_parallel(site.running(shard), |node| {
+        let mut connection = shard.connect(node)?.0;
+        connection
+            .set_timeout(PROBE_TIMEOUT)
+            .map_err(|error| error.to_string())?;
+        other.running(peer).try_for_each(|name| {
+            let probe = Request::Probe {
+                address: name.clone(),
+                is_tls,
+            };
+            let reply = connection.query(&probe.to_args()).map(drop);
+            reply.map_err(|error| format!("{node} cannot connect to {name}: {error}"))
+        })
+    });
+    results.into_iter().collect()
+}

@@ -1,0 +1,113 @@
+//! Carries out the steps that `holdfast_standby::plan` derives from the reports of both sites.
+
+use super::site::{Site, in_parallel, short};
+use crate::common::inspection::printable;
+use crate::common::screen::Screen;
+use holdfast_client::ClientError;
+use holdfast_standby::Report;
+use holdfast_standby::plan::{Order, Refused, Side, Step, Wait};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// The interval between rounds is a tenth of the time since the latest change, within these limits.
+const POLL_MIN: Duration = Duration::from_millis(5);
+const POLL_MAX: Duration = Duration::from_millis(500);
+/// Shorter waits are not shown.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+
+pub struct Driver {
+    /// Has no shards if the site is lost.
+    pub from: Site,
+    pub to: Site,
+    pub screen: Screen,
+    pub timeout: Duration,
+}
+
+impl Driver {
+    /// Updates the reports of both sites, unless a leader does not answer.
+    fn refresh(&mut self) -> Result<(), String> {
+        in_parallel([&mut self.from, &mut self.to], Site::refresh)
+            .into_iter()
+            .collect()
+    }
+
+    fn reports(&self) -> impl Iterator<Item = &Report> {
+        self.from.reports.iter().chain(&self.to.reports)
+    }
+
+    /// Follows `plan` to its end. Calls `before` in each round, with the orders that are about to be
+    /// sent.
+    pub fn run(
+        &mut self,
+        plan: impl Fn(&[Report], &[Report]) -> Result<Step, Refused>,
+        mut before: impl FnMut(&mut Driver, &[Order]) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let (mut changed, mut blocked) = (Instant::now(), None);
+        loop {
+            let (orders, mut obstacle) = match self.refresh() {
+                Err(error) => (Vec::new(), Some(error)),
+                Ok(()) => match plan(&self.from.reports, &self.to.reports).map_err(|it| it.0)? {
+                    Step::Done => return Ok(()),
+                    Step::Send(orders) => (orders, None),
+                    Step::Wait(wait) => (Vec::new(), self.explain(wait)),
+                },
+            };
+            before(self, &orders)?;
+            if !orders.is_empty() {
+                obstacle = self.send(&orders)?;
+                if obstacle.is_none() {
+                    (changed, blocked) = (Instant::now(), None);
+                    continue;
+                }
+            }
+            blocked = obstacle
+                .as_ref()
+                .map(|_| blocked.unwrap_or_else(Instant::now));
+            let text = printable(&obstacle.unwrap_or_else(|| Wait::Copy.to_string()));
+            if blocked.is_some_and(|it| it.elapsed() >= self.timeout) {
+                return Err(text);
+            }
+            if changed.elapsed() >= QUIET_TIME {
+                self.screen.progress(&format!("Waiting: {text}"));
+            }
+            sleep((changed.elapsed() / 10).clamp(POLL_MIN, POLL_MAX));
+        }
+    }
+
+    /// Returns `None` for a copy without problems, which may take any time.
+    fn explain(&self, wait: Wait) -> Option<String> {
+        match self
+            .reports()
+            .find_map(|it| Some((it.shard, it.problem.as_ref()?)))
+        {
+            Some((shard, it)) => Some(format!("{wait}; shard {}: {}", short(shard), it.text)),
+            None => (wait != Wait::Copy).then(|| wait.to_string()),
+        }
+    }
+
+    /// Returns a failure that may be temporary, if there is one.
+    fn send(&mut self, orders: &[Order]) -> Result<Option<String>, String> {
+        let from = self.from.shards.iter_mut().map(|it| (Side::From, it));
+        let shards = from.chain(self.to.shards.iter_mut().map(|it| (Side::To, it)));
+        let work = shards.filter_map(|(side, shard)| {
+            Some((
+                orders
+                    .iter()
+                    .find(|it| (it.side, it.shard) == (side, shard.id))?,
+                shard,
+            ))
+        });
+        let mut temporary = None;
+        for (id, result) in in_parallel(work, |(order, it)| (it.id, it.change(&order.change))) {
+            let Err(error) = result else { continue };
+            let text = format!("shard {}: {error}", short(id));
+            match error {
+                ClientError::Refused(it) if it.starts_with("ERR") || it.starts_with("NOPERM") => {
+                    return Err(text);
+                }
+                _ => temporary = Some(text),
+            }
+        }
+        Ok(temporary)
+    }
+}

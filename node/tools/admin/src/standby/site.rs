@@ -1,0 +1,226 @@
+//! Finds the shards of one site, and keeps a connection to the leader of each.
+
+use crate::common::observer::{Observer, connect, explain_silence};
+use crate::common::peer::Server;
+use holdfast_client::{Address, ClientError, Connection, Target};
+use holdfast_ids::ShardId;
+use holdfast_planner::Cluster;
+use holdfast_planner::cluster::short_id;
+use holdfast_standby::{Change, Pairing, Report, Request, Role, Wire};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Short, so that a frozen leader does not prolong a switchover. Every request can be repeated.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub struct Site {
+    /// The address of a node that has answered.
+    pub name: String,
+    pub cluster: Cluster,
+    pub shards: Vec<Shard>,
+    /// From the latest round in which all leaders answered.
+    pub reports: Vec<Report>,
+}
+
+pub struct Shard {
+    pub id: ShardId,
+    /// The data nodes, starting with the latest known leader.
+    pub nodes: Vec<String>,
+    /// Tried in order, because a new standby's passwords change to those of its source.
+    logins: Vec<Target>,
+    leader: Option<Connection>,
+}
+
+pub fn short(shard: ShardId) -> String {
+    short_id(&shard.to_string()).into()
+}
+
+/// Runs `work` on all items concurrently.
+pub fn in_parallel<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    thread::scope(|scope| {
+        let threads = Vec::from_iter(items.into_iter().map(|it| scope.spawn(|| work(it))));
+        threads
+            .into_iter()
+            .map(|it| it.join().expect("no panic"))
+            .collect()
+    })
+}
+
+impl Site {
+    /// Finds the deployment of `server`, which may have taken the passwords of `other`.
+    pub fn at(server: &Server, other: Option<&Server>) -> Result<Site, String> {
+        let mut logins = vec![server.target.clone()];
+        logins.extend(other.map(|it| Target {
+            tls: server.target.tls.clone(),
+            ..it.target.clone()
+        }));
+        Site::find(&[server.place.to_string()], &logins)
+    }
+
+    /// Finds the deployment of the first seed that answers.
+    pub fn find(seeds: &[String], logins: &[Target]) -> Result<Site, String> {
+        let mut error = None;
+        for login in logins {
+            let cluster = Observer::new(login.clone()).observe(seeds);
+            if let Some(seed) = seeds.iter().find(|it| cluster.find_running(it).is_ok()) {
+                return Site::new(seed, cluster, logins);
+            }
+            let denied = seeds.iter().find(|it| cluster.is_denied(it));
+            error = error.or(denied
+                .or(seeds.first())
+                .map(|it| explain_silence(&cluster, it)));
+            if denied.is_none() {
+                break;
+            }
+        }
+        Err(error.unwrap_or_else(|| "no address is known".into()))
+    }
+
+    fn new(seed: &str, cluster: Cluster, logins: &[Target]) -> Result<Site, String> {
+        let linked = cluster.component(cluster.find_running(seed)?.0.id());
+        // An empty node forms a shard of its own until it joins another.
+        let has_spares = cluster.shards.iter().any(|it| it.members().count() > 1);
+        let mut shards = Vec::new();
+        for shard in &cluster.shards {
+            let is_linked = shard.members().any(|it| linked.contains(&*it.id));
+            if !is_linked || has_spares && !cluster.is_in_use(shard) {
+                continue;
+            }
+            let id = shard.id.parse().ok().filter(|_| shard.is_durable);
+            let mut members = Vec::from_iter(shard.data_members().map(|it| &it.id));
+            members.sort_by_key(|it| shard.primary.as_ref() != Some(*it));
+            shards.push(Shard {
+                id: id.ok_or_else(|| {
+                    format!("{seed} is not durable. Both sites need 'durability quorum'")
+                })?,
+                nodes: members.iter().map(|it| cluster.name(it).into()).collect(),
+                logins: logins.to_vec(),
+                leader: None,
+            });
+        }
+        if shards.is_empty() {
+            return Err(format!("{seed} is not part of a durable server or cluster"));
+        }
+        Ok(Site {
+            name: seed.into(),
+            cluster,
+            shards,
+            reports: Vec::new(),
+        })
+    }
+
+    pub fn refresh(&mut self) -> Result<(), String> {
+        self.reports = in_parallel(&mut self.shards, Shard::report)
+            .into_iter()
+            .collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// Waits until all leaders answer.
+    pub fn with_reports(mut self, timeout: Duration) -> Result<Site, String> {
+        let began = Instant::now();
+        loop {
+            match self.refresh() {
+                Err(error) if began.elapsed() < timeout && !error.contains("NOPERM") => {
+                    thread::sleep(RETRY_DELAY)
+                }
+                result => return result.map(|()| self),
+            }
+        }
+    }
+
+    pub fn pairings(&self) -> impl Iterator<Item = &Pairing> {
+        self.reports.iter().filter_map(|it| it.pairing.as_ref())
+    }
+
+    pub fn role(&self, shard: ShardId) -> Option<Role> {
+        Some(
+            self.reports
+                .iter()
+                .find(|it| it.shard == shard)?
+                .pairing
+                .as_ref()?
+                .role,
+        )
+    }
+
+    pub fn shard(&self, id: ShardId) -> Result<&Shard, String> {
+        let shard = self.shards.iter().find(|it| it.id == id);
+        shard.ok_or_else(|| format!("{} has no shard {}", self.name, short(id)))
+    }
+
+    /// Returns the shard's data nodes that answered when the site was found.
+    pub fn running<'a>(&'a self, shard: &'a Shard) -> impl Iterator<Item = &'a String> {
+        shard
+            .nodes
+            .iter()
+            .filter(|it| self.cluster.find_running(it).is_ok())
+    }
+}
+
+fn status(connection: &mut Connection) -> Result<Report, ClientError> {
+    let reply = connection.query(&Request::Status.to_args())?;
+    Report::decode(reply.as_bytes().unwrap_or_default())
+        .map_err(|error| ClientError::Garbled(error.to_string()))
+}
+
+impl Shard {
+    /// Connects to one of the shard's nodes. Also returns its report, and the login that works.
+    pub fn connect(&self, node: &str) -> Result<(Connection, Report, Target), String> {
+        let address = Address::parse(node).map_err(|error| format!("{node}: {error}"))?;
+        let mut first = None;
+        for login in &self.logins {
+            let connection = connect(login, node, REPLY_TIMEOUT);
+            match connection.and_then(|mut it| Ok((status(&mut it)?, it))) {
+                Ok((report, connection)) => return Ok((connection, report, login.at(address))),
+                Err(ClientError::Refused(text)) => first = first.or(Some(text)),
+                Err(error) => return Err(format!("{node}: {error}")),
+            }
+        }
+        Err(format!("{node}: {}", first.unwrap_or_default()))
+    }
+
+    /// Returns the report of the current leader.
+    fn report(&mut self) -> Result<Report, String> {
+        match self.leader.as_mut().map(status) {
+            Some(Ok(report)) if report.is_leader && report.shard == self.id => return Ok(report),
+            Some(_) => self.lose_leader(),
+            None => {}
+        }
+        let mut reason = format!("shard {} has no reachable primary", short(self.id));
+        for index in 0..self.nodes.len() {
+            match self.connect(&self.nodes[index]) {
+                Ok((connection, report, _)) if report.is_leader && report.shard == self.id => {
+                    self.nodes.swap(0, index);
+                    self.leader = Some(connection);
+                    return Ok(report);
+                }
+                Ok(_) => {}
+                Err(error) => reason = format!("{reason}; {error}"),
+            }
+        }
+        Err(reason)
+    }
+
+    /// Sends a change to the node that gave the latest report, and waits for its commit.
+    pub fn change(&mut self, change: &Change) -> Result<(), ClientError> {
+        let request = Request::Change(Box::new(change.clone()));
+        let leader = self.leader.as_mut();
+        let leader = leader.ok_or_else(|| ClientError::Io("no reachable primary".into()))?;
+        let reply = leader.query(&request.to_args());
+        if let Err(ClientError::Io(_) | ClientError::Garbled(_)) = reply {
+            self.lose_leader();
+        }
+        reply.map(drop)
+    }
+
+    fn lose_leader(&mut self) {
+        self.leader = None;
+        self.nodes.rotate_left(1);
+    }
+}
