@@ -92,6 +92,7 @@ mod settings_order;
 mod shared_settings;
 mod slow_primary;
 mod stalled_files;
+mod standby;
 mod status;
 mod status_page;
 mod steady;
