@@ -112,7 +112,7 @@ pub use manager::{
     Action, Answer, ClaimId, Migrations, Request, RequestId, StartError, followed_views,
 };
 pub use message::{LinkMessage, encode_command, encode_failure, parse_failure};
-pub use mirror::{Gate, MirrorError, MirrorStep};
+pub use mirror::{Gate, MirrorStep, Unmirrorable};
 pub use notice::ImportNotice;
 pub use plain::{PlainAction, PlainMigrations};
 pub use record::SlotRecord;

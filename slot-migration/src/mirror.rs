@@ -57,14 +57,10 @@ impl Gate {
     }
 }
 
-/// Why a mirror cannot follow a change of slots.
+/// A slot state that a mirror cannot follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MirrorError {
-    #[error("the source moves slots to or from shard {0}, which has no standby")]
-    Unpaired(ShardId),
-    #[error("the source has quarantined slots, or moves slots key by key")]
-    Unsupported,
-}
+#[error("The source has quarantined slots, or moves slots key by key")]
+pub struct Unmirrorable;
 
 impl Staging {
     /// Returns whether a mirror began this import, which must then end with [`Gate::Take`].
@@ -119,20 +115,19 @@ impl ShardSlots {
     pub fn step_towards(
         &self,
         theirs: &ShardSlots,
-        mirror_of: impl Fn(ShardId) -> Option<(ShardId, NodeId)>,
+        mirror_of: impl Fn(ShardId) -> (ShardId, NodeId),
         taken: u64,
-    ) -> Result<Option<MirrorStep>, MirrorError> {
+    ) -> Result<Option<MirrorStep>, Unmirrorable> {
         if !theirs.can_be_mirrored() {
-            return Err(MirrorError::Unsupported);
+            return Err(Unmirrorable);
         }
         if let Some(step) = self.advance_job(theirs) {
             return Ok(Some(step));
         }
-        let mirror_of = |shard| mirror_of(shard).ok_or(MirrorError::Unpaired(shard));
         let export = (theirs.exports.iter()).find(|(job, _)| !self.exports.contains_key(job));
         let staging = (theirs.stagings.iter()).find(|(job, _)| !self.stagings.contains_key(job));
         let record = if let Some((&job, export)) = export {
-            let (target, target_node) = mirror_of(export.target)?;
+            let (target, target_node) = mirror_of(export.target);
             SlotRecord::Export {
                 job,
                 slots: export.slots.clone(),
@@ -143,7 +138,7 @@ impl ShardSlots {
             SlotRecord::Stage {
                 job,
                 slots: staging.slots.clone(),
-                source: mirror_of(staging.source)?.0,
+                source: mirror_of(staging.source).0,
                 source_node: NodeId::default(),
                 epochs: SlotEpochs::default(),
             }
@@ -277,7 +272,7 @@ mod tests {
             assert_eq!(owners(&mirrors), 1, "{read:?}");
             let advance = |n: usize| {
                 let (mut read, mut mirrors) = (read, mirrors.clone());
-                let mirror_of = |it: ShardId| Some((shard(it.0[0] + MIRROR), NODE));
+                let mirror_of = |it: ShardId| (shard(it.0[0] + MIRROR), NODE);
                 let step = mirrors[n].step_towards(logs[n].get(read[n])?, mirror_of, 0);
                 let record = match step.unwrap() {
                     Some(MirrorStep::Propose(record)) => record,

@@ -11,6 +11,7 @@ mod copy;
 mod exchange;
 mod failure;
 mod mirror;
+mod slots;
 
 use client::Client;
 pub(crate) use client::probe;

@@ -92,7 +92,9 @@ pub(crate) fn settle_slots(ex: &mut Executor) {
     };
     let is_ready = replica.level() >= Level::UNITS && replica.pending_records().is_empty();
     let slots = replica.slots().unsettled();
-    if is_ready && !replica.is_passive() && !slots.is_empty() {
+    // Each site has its own epochs, so a mirror raises them too.
+    let may_log = !replica.is_passive() || replica.may_mirror();
+    if is_ready && may_log && !slots.is_empty() {
         let taken = SETTLED;
         propose_record(ex, SlotRecord::Assign { slots, taken });
     }
