@@ -170,3 +170,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="HoldfastColdValuesAreUnreadable",instance="durable"}', value: 1}
           - {labels: '{alertname="HoldfastColdValuesAreUnreadable",instance="plain"}', value: 1}
+  - name: a standby fires an alert unless it is known to follow
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_standby_lag_seconds{instance="following"}', values: "0.1x10"}
+      - {series: 'holdfast_standby_link_ok{instance="following"}', values: "1x10"}
+      - {series: 'holdfast_standby_lag_seconds{instance="stopped"}', values: "0+60x10"}
+      - {series: 'holdfast_standby_lag_seconds{instance="unknown"}', values: "-1x10"}
+      - {series: 'holdfast_standby_lag_seconds{instance="new"}', values: "-1x10"}
+      - {series: 'holdfast_standby_copying{instance="new"}', values: "1x10"}
+      - {series: 'holdfast_standby_link_ok{instance="broken"}', values: "0x10"}
+      - {series: 'holdfast_standby_role{instance="stuck",role="demoted"}', values: "1x10"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="HoldfastStandbyIsBehind",instance="stopped"}', value: 1}
+          - {labels: '{alertname="HoldfastStandbyIsNotFollowing",instance="unknown"}', value: 1}
+          - {labels: '{alertname="HoldfastStandbyIsNotFollowing",instance="broken"}', value: 1}
+          - {labels: '{alertname="HoldfastSwitchoverIsStuck",instance="stuck"}', value: 1}

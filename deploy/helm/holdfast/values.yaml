@@ -218,6 +218,15 @@ restore:
   # For example: [--replace, "--match=cart:*"]
   extraArgs: []
 
+# A Job that makes this installation a standby. Only for `helm template`, like `restore`.
+standby:
+  # HOST:PORT of the source, which must have the same password and TLS setup.
+  source: ""
+  # HOST:PORT at which both sites reach this installation. Defaults to its Service.
+  address: ""
+  # For example: [--replace]
+  extraArgs: []
+
 # For offline tools: a pod that you delete comes back with its volume, but without the server.
 maintenance:
   enabled: false

@@ -180,6 +180,22 @@ pub struct Peer {
     pub slots: Ranges,
 }
 
+/// A shard's side of a standby relationship. Only its primary knows the lag and the problem.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StandbyLink {
+    /// `source`, `standby`, `demoted` or `fenced`.
+    pub role: String,
+    /// `None` if it is not verified.
+    pub lag_ms: Option<u64>,
+    /// Whether the standby lacks a complete copy.
+    pub is_copying: bool,
+    /// Whether a forced promotion or a removal has begun.
+    pub is_stopped: bool,
+    /// The `INFO` field `standby_problem`, unless that is `none`.
+    pub problem: Option<String>,
+}
+
 /// A durable shard as one of its members sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -215,6 +231,8 @@ pub struct LogReport {
     pub awaits_archive: bool,
     /// Whether the shard is drained, and a reader of the change stream at this node lacks its end.
     pub awaits_reader: bool,
+    /// `None` unless the shard is paired with one at another site.
+    pub standby: Option<StandbyLink>,
     /// Whether the shard is paired with another site, and is not the source.
     pub is_standby: bool,
     /// If the shard is paired, whether it is a source whose standby has finished its copy.

@@ -11,6 +11,7 @@ mod hosts;
 mod nodes;
 mod settings_role;
 mod shards;
+mod standby;
 mod system;
 #[cfg(test)]
 mod tests;
@@ -18,11 +19,13 @@ mod tiering;
 mod unlisted;
 
 use crate::cluster::{Cluster, Shard, short_id};
-use crate::report::{Ranges, Usage};
+use crate::report::{Ranges, StandbyLink, Usage};
 use crate::{Condition, Reported};
 use holdfast_ids::SLOTS;
 use serde::Serialize;
 use std::cmp::Reverse;
+
+pub use standby::StandbyStatus;
 
 /// The number of names or ranges that a message lists.
 const LISTED_MAX: usize = 4;
@@ -41,6 +44,8 @@ pub struct Status {
     pub migrations: Vec<MigrationStatus>,
     /// The name of the shard that orders the changes of users and settings, if one does.
     pub settings_shard: Option<String>,
+    /// `None` unless this site has a standby, or is one.
+    pub standby: Option<StandbyStatus>,
     /// The running or interrupted operation.
     pub operation: Option<OperationStatus>,
     /// The most severe first.
@@ -104,6 +109,7 @@ pub struct ShardStatus {
     pub survives_zone_loss: Option<bool>,
     /// The lag of its slowest archive. `None` if it has no archive or no primary.
     pub archive_lag_ms: Option<u64>,
+    pub standby: Option<StandbyLink>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -231,6 +237,7 @@ impl Status {
             headline: String::new(),
             is_cluster: view.is_cluster,
             slots_served: served.sum::<usize>().min(SLOTS.into()),
+standby: standby::of_site(&shards),
             shards,
             nodes,
             migrations: system::migrations(cluster),
@@ -262,7 +269,9 @@ impl Status {
     }
 
     fn summary(&self) -> String {
+let is_standby = self.standby.as_ref().is_some_and(|it| it.role != "source");
         let served = match self.slots_served {
+_ if is_standby && self.verdict == Verdict::Healthy => "the standby follows its source".into(),
             _ if !self.is_cluster => "the server is serving".into(),
             slots if slots == usize::from(SLOTS) => format!("all {SLOTS} slots are served"),
             slots => format!("{slots} of {SLOTS} slots are served"),
@@ -273,7 +282,7 @@ impl Status {
             (Verdict::Healthy, None | Some(0)) => served,
             (Verdict::Healthy, Some(1)) => format!("{served}; any one node can fail"),
             (Verdict::Healthy, Some(count)) => format!("{served}; any {count} nodes can fail"),
-            _ if self.slots_served == 0 || !self.is_cluster => self.problems[0].message.clone(),
+            _ if is_standby || self.slots_served == 0 || !self.is_cluster => self.problems[0].message.clone(),
             _ => format!("{served}; {}", self.problems[0].message),
         }
     }

@@ -132,6 +132,30 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: a backup is configured, but no archiver follows the shard; check the archiver's log"
+      - alert: HoldfastStandbyIsBehind
+        expr: holdfast_standby_lag_seconds > 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the standby lacks the last {{ $value | humanizeDuration }}"
+      - alert: HoldfastStandbyIsNotFollowing
+        expr: holdfast_standby_link_ok == 0 or (holdfast_standby_lag_seconds < 0 unless holdfast_standby_copying == 1)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the standby link does not work; see holdfast status"
+      - alert: HoldfastStandbyIsIncomplete
+        expr: holdfast_standby_copying == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the standby still lacks its initial copy"
+      - alert: HoldfastSwitchoverIsStuck
+        expr: holdfast_standby_role{role="demoted"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: writes are stopped; run holdfast standby switchover again"
       - alert: HoldfastClockIsWrong
         expr: abs(holdfast_durability_clock_error_ms) / 1000 > 0.5
         for: 2m

@@ -1,6 +1,7 @@
 mod failovers;
 mod outages;
 mod risks;
+mod standby;
 
 use super::Verdict::{AtRisk, Healthy, NotServing};
 use super::*;

@@ -115,6 +115,7 @@ const BOOLEAN_FIELDS: &[(&str, &str, &str)] = &[
     ("durability_lease", "valid", "durability_lease_valid"),
     ("durability_log_state", "ok", "durability_log_ok"),
     ("rdb_last_bgsave_status", "ok", "rdb_last_bgsave_status_ok"),
+    ("standby_problem", "none", "standby_link_ok"),
 ];
 
 struct Text(String);
@@ -192,6 +193,7 @@ pub(super) fn render(notes: &Notes) -> String {
     for (name, label) in [
         ("durability_health", "condition"),
         ("ext_storage_state", "state"),
+("standby_role", "role"),
     ] {
         let value = field(&notes.info, name);
         out.each((name, "gauge"), label, value.as_slice(), |it| {

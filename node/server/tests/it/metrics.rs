@@ -104,7 +104,7 @@ fn check_histogram(name: &str, samples: &BTreeMap<String, f64>) {
     }
 }
 
-/// Returns the metrics used by the dashboard and the alert rules, except the TLS ones.
+/// Returns the metrics used by the dashboard and the alert rules, except for TLS and standbys.
 fn of_dashboard() -> BTreeSet<String> {
     let deploy = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/");
     let read = |name: &str| std::fs::read_to_string(format!("{deploy}{name}")).expect(name);
@@ -117,7 +117,7 @@ fn of_dashboard() -> BTreeSet<String> {
                 .take_while(|c| part(*c))
                 .collect::<String>()
         })
-        .filter(|name| !name.starts_with("holdfast_tls_"))
+        .filter(|name| !name.starts_with("holdfast_tls_") && !name.starts_with("holdfast_standby_"))
         .collect()
 }
 

@@ -111,6 +111,8 @@ function colored(element, { id }) {
   return styled(element, { "--shard": colors.get(id) });
 }
 
+const standbyLag = ({ lag_ms }) => (lag_ms === null ? "unknown" : `${(lag_ms / 1000).toFixed(1)} s`);
+
 // Overall health
 
 function hero([title, tone, icon], text, ...more) {
@@ -120,7 +122,7 @@ function hero([title, tone, icon], text, ...more) {
   return el(`div.card.hero.${tone}`, image, el("div", el("h1", title), el("p", text)), more);
 }
 
-function totals({ nodes, shards, is_cluster }) {
+function totals({ nodes, shards, is_cluster, standby }) {
   const total = (value, label) => el("div", el("b", value), label);
   const hasKeys = shards.every((shard) => shard.keys !== null);
   // Screen readers announce changes of the verdict, but not of these figures.
@@ -128,6 +130,7 @@ function totals({ nodes, shards, is_cluster }) {
     is_cluster && total(exact(shards.length), shards.length === 1 ? "shard" : "shards"),
     total(`${nodes.filter((node) => node.usage).length} of ${nodes.length}`, "nodes answer"),
     hasKeys && total(count(sum(shards, (shard) => shard.keys)), "keys"),
+    standby && [total(standby.role, "site role"), total(standbyLag(standby), "standby lag")],
   ), { "aria-live": "off" });
 }
 
@@ -188,6 +191,7 @@ function shardHeading(shard, isCluster) {
     isCluster && plural(shard.slots, "slot"),
     shard.keys !== null && plural(shard.keys, "key"),
     !shard.is_durable && "not durable",
+    shard.standby && `${shard.standby.role}, lag ${standbyLag(shard.standby)}`,
     shard.can_lose !== null && `can lose ${plural(shard.can_lose, "node")}`,
     shard.is_serving && shard.survives_zone_loss !== null &&
       (shard.survives_zone_loss ? "survives a zone loss" : "a zone loss can stop it"),

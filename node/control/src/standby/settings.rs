@@ -1,0 +1,65 @@
+//! Keeps a standby's users and settings equal to its source's. The owners of slot 0 do this for
+//! their sites, because they order the changes.
+
+use super::{Client, Failure, Link};
+use holdfast_executor::requests::ReportStandby;
+use holdfast_raft_log::spawn;
+use holdfast_standby::{Problem, ProblemKind, Report, Request, Wire};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The interval between comparisons of the digests.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// The delay after a failed attempt, each of which transfers all values and writes to the log.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// Never returns.
+pub(super) async fn follow(link: &Link) {
+    loop {
+        // The exchange of reports shows failures of the connection.
+        let _ = poll(link).await;
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Returns when this shard does not order its site's settings, or the peer is no longer the leader.
+async fn poll(link: &Link) -> Result<(), Failure> {
+    let ordering = || link.replicator.clone().filter(|it| it.leads_first_shard());
+    let (mut client, mut attempted) = (None::<Client>, None);
+    while let Some(replicator) = ordering() {
+        let client = match &mut client {
+            Some(client) => client,
+            None => client.insert(link.connect().await?),
+        };
+        let source = Report::decode(&client.call(&Request::Status.to_args()).await?)?;
+        let own = link.executor.run(ReportStandby()).await?.map_err(Failure::other)?;
+        if !source.is_leader {
+            return Ok(());
+        }
+        match source.settings_digest.zip(own.settings_digest) {
+            None => {}
+            Some((theirs, ours)) if theirs == ours => {
+                attempted = None;
+                link.settings_problem.send_replace(None);
+            }
+            Some(digests) => {
+                let text = client.call(&Request::Settings.to_args()).await?;
+                // A separate task concludes the draft even if the link ends.
+                let taking = spawn(replicator.follow(String::from_utf8_lossy(&text).into()));
+                let error = taking.await.map_err(Failure::other)?.err();
+                // A first attempt can fail because of a failover, or a move of slot 0.
+                if attempted.replace(digests.1) == Some(digests.1) {
+                    let why = error.unwrap_or_else(|| "they still differ".into());
+                    link.settings_problem.send_replace(Some(Problem {
+                        kind: ProblemKind::Settings,
+                        text: format!("Cannot take the source's users and settings: {why}"),
+                    }));
+                    sleep(RETRY).await;
+                }
+            }
+        }
+        sleep(INTERVAL).await;
+    }
+    link.settings_problem.send_replace(None);
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! A site's role in a standby relationship, and the problems of its shards' links.
+
+use super::Severity::{Critical, Warning};
+use super::{Problem, ShardStatus, View};
+use crate::cluster::Shard;
+use crate::report::StandbyLink;
+use serde::Serialize;
+
+/// A working link confirms its progress every few seconds, even without writes.
+const LAG_MS_MAX: u64 = 10_000;
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct StandbyStatus {
+    /// The [`StandbyLink::role`] of all paired shards, or `mixed`.
+    pub role: String,
+    /// The greatest lag. `None` if that of any shard is unknown.
+    pub lag_ms: Option<u64>,
+}
+
+pub(super) fn of_site(shards: &[ShardStatus]) -> Option<StandbyStatus> {
+    let mut roles = shards.iter().filter_map(|it| Some(&*it.standby.as_ref()?.role));
+    let first = roles.next()?;
+    let mut needed = shards.iter().filter(|it| it.slots > 0 || it.standby.is_some());
+    Some(StandbyStatus {
+        role: if roles.all(|it| it == first) { first } else { "mixed" }.into(),
+        lag_ms: needed.try_fold(0, |max, it| Some(it.standby.as_ref()?.lag_ms?.max(max))),
+    })
+}
+
+pub(super) fn of_shard(shard: &Shard) -> Option<StandbyLink> {
+    let mut link = shard.log.standby.clone()?;
+    link.lag_ms = link.lag_ms.filter(|_| shard.primary.is_some());
+    Some(link)
+}
+
+/// Returns what a [`StandbyLink::problem`] means, as a predicate, and the remedy.
+fn explain(problem: &str) -> (&'static str, &'static str) {
+    match problem {
+        "unreachable" => (
+            "has no working link to the other site",
+            "Check that site, and the network to its client ports. If it is lost, see docs/standby.md.",
+        ),
+        "tls" => (
+            "has no TLS connection with the other site",
+            "Each site must trust the other's certificates. The primaries' logs have the error.",
+        ),
+        "rejected" => (
+            "is not accepted by the other site",
+            "If that site has left the relationship: holdfast standby remove --node HOST:PORT",
+        ),
+        "gap" => (
+            "cannot continue its standby link without a new copy",
+            "The standby keeps its data until then: holdfast standby create --from SOURCE --to \
+             STANDBY --replace",
+        ),
+        "full" => (
+            "has a stalled standby link, because the standby is full",
+            "Give the standby more memory or disk space, or raise its maxmemory.",
+        ),
+        "settings" => (
+            "has other users or settings than the other site",
+            "The log of the standby's primary says why it cannot take them.",
+        ),
+        "two_sources" => (
+            "accepts writes, and so does the other site",
+            "Send all clients to one site, and see docs/standby.md.",
+        ),
+        _ => ("has a stalled standby link", "Check the log of the standby's primary."),
+    }
+}
+
+pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    // The lack of a primary is a problem of its own.
+    shard.primary.as_ref()?;
+    let about = |text: &str| format!("{} {text}", view.subject(shard));
+    let warn = |kind, text: &str, remedy: &str| Some(Warning.problem(kind, about(text), remedy));
+    let create = "Pair the sites again: holdfast standby create --from SOURCE --to STANDBY";
+    let switch = "If no switchover is running, complete it: holdfast standby switchover --to HOST:PORT";
+    let check = "If this lasts, check the other site, and the network between the sites.";
+    let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
+    let Some(link) = &shard.log.standby else {
+        links.next().filter(|_| !shard.slots.is_empty())?;
+        return warn("standby_missing", "is not paired with the other site, but other shards are", create);
+    };
+    match (&*link.role, &link.problem, link.lag_ms) {
+        ("demoted", ..) => {
+            Some(Critical.problem("standby_switching", about("has stopped writes for a switchover"), switch))
+        }
+        ("fenced", ..) => warn("standby_fenced", "is fenced: it neither takes writes nor follows the other site", create),
+        _ if link.is_stopped => warn(
+            "standby_stopped",
+            "is in the middle of a promotion or removal",
+            "If holdfast standby promote or remove was interrupted, run it again.",
+        ),
+        ("standby", ..) if links.any(|it| it.role == "source") => {
+            Some(Critical.problem("standby_switching", about("is a standby, but other shards take writes"), switch))
+        }
+        (_, Some(problem), _) => {
+            let (text, remedy) = explain(problem);
+            warn("standby_link", text, remedy)
+        }
+        _ if link.is_copying => warn(
+            "standby_copying",
+            "has not finished the standby's initial copy",
+            "The standby serves no reads until then. If holdfast standby create was interrupted, run it again.",
+        ),
+        (.., None) => warn("standby_behind", "has an unknown standby lag", check),
+        (.., Some(..=LAG_MS_MAX)) => None,
+        (.., Some(ms)) => warn("standby_behind", &format!("has a standby lag of {} s", ms / 1000), check),
+    }
+}
