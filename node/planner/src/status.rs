@@ -237,7 +237,7 @@ impl Status {
             headline: String::new(),
             is_cluster: view.is_cluster,
             slots_served: served.sum::<usize>().min(SLOTS.into()),
-standby: standby::of_site(&shards),
+            standby: standby::of_site(&shards),
             shards,
             nodes,
             migrations: system::migrations(cluster),
@@ -269,9 +269,11 @@ standby: standby::of_site(&shards),
     }
 
     fn summary(&self) -> String {
-let is_standby = self.standby.as_ref().is_some_and(|it| it.role != "source");
+        let is_standby = self.standby.as_ref().is_some_and(|it| it.role != "source");
         let served = match self.slots_served {
-_ if is_standby && self.verdict == Verdict::Healthy => "the standby follows its source".into(),
+            _ if is_standby && self.verdict == Verdict::Healthy => {
+                "the standby follows its source".into()
+            }
             _ if !self.is_cluster => "the server is serving".into(),
             slots if slots == usize::from(SLOTS) => format!("all {SLOTS} slots are served"),
             slots => format!("{slots} of {SLOTS} slots are served"),
@@ -282,7 +284,9 @@ _ if is_standby && self.verdict == Verdict::Healthy => "the standby follows its 
             (Verdict::Healthy, None | Some(0)) => served,
             (Verdict::Healthy, Some(1)) => format!("{served}; any one node can fail"),
             (Verdict::Healthy, Some(count)) => format!("{served}; any {count} nodes can fail"),
-            _ if is_standby || self.slots_served == 0 || !self.is_cluster => self.problems[0].message.clone(),
+            _ if is_standby || self.slots_served == 0 || !self.is_cluster => {
+                self.problems[0].message.clone()
+            }
             _ => format!("{served}; {}", self.problems[0].message),
         }
     }

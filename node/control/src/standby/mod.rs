@@ -11,6 +11,7 @@ mod copy;
 mod exchange;
 mod failure;
 mod mirror;
+mod settings;
 mod slots;
 
 use client::Client;
@@ -110,6 +111,7 @@ impl Link {
                 biased;
                 _ = pairing.wait_for(|it| order(it) != current) => {}
                 () = mirror::follow(self), if current.is_some() => {}
+                () = settings::follow(self), if current.is_some() => {}
             }
         }
     }

@@ -2,9 +2,9 @@
 //! their sites, because they order the changes.
 
 use super::{Client, Failure, Link};
-use holdfast_executor::requests::ReportStandby;
+use holdfast_executor::requests::{NoteFollowProblem, ReportStandby};
 use holdfast_raft_log::spawn;
-use holdfast_standby::{Problem, ProblemKind, Report, Request, Wire};
+use holdfast_standby::{Report, Request, Wire};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -32,7 +32,11 @@ async fn poll(link: &Link) -> Result<(), Failure> {
             None => client.insert(link.connect().await?),
         };
         let source = Report::decode(&client.call(&Request::Status.to_args()).await?)?;
-        let own = link.executor.run(ReportStandby()).await?.map_err(Failure::other)?;
+        let own = link
+            .executor
+            .run(ReportStandby())
+            .await?
+            .map_err(Failure::other)?;
         if !source.is_leader {
             return Ok(());
         }
@@ -40,7 +44,7 @@ async fn poll(link: &Link) -> Result<(), Failure> {
             None => {}
             Some((theirs, ours)) if theirs == ours => {
                 attempted = None;
-                link.settings_problem.send_replace(None);
+                link.executor.run(NoteFollowProblem(None)).await?;
             }
             Some(digests) => {
                 let text = client.call(&Request::Settings.to_args()).await?;
@@ -50,16 +54,13 @@ async fn poll(link: &Link) -> Result<(), Failure> {
                 // A first attempt can fail because of a failover, or a move of slot 0.
                 if attempted.replace(digests.1) == Some(digests.1) {
                     let why = error.unwrap_or_else(|| "they still differ".into());
-                    link.settings_problem.send_replace(Some(Problem {
-                        kind: ProblemKind::Settings,
-                        text: format!("Cannot take the source's users and settings: {why}"),
-                    }));
+                    link.executor.run(NoteFollowProblem(Some(why))).await?;
                     sleep(RETRY).await;
                 }
             }
         }
         sleep(INTERVAL).await;
     }
-    link.settings_problem.send_replace(None);
+    link.executor.run(NoteFollowProblem(None)).await?;
     Ok(())
 }

@@ -74,8 +74,11 @@ impl Executor {
             comparison: self.copies.state(&self.core).to_owned(),
             differing_keys: self.copies.differing_keys(&self.core).len(),
             clock_error_ms: crate::health::clock_error_ms(&self.core),
-// A standby rejects all writes. Its link reports whether it can apply those of its source.
-            write_error: self.cannot_take(true, false, |_| true).filter(|_| !self.core.is_standby()).map(str::to_owned),
+            // A standby rejects all writes. Its link reports whether it can apply those of its source.
+            write_error: self
+                .cannot_take(true, false, |_| true)
+                .filter(|_| !self.core.is_standby())
+                .map(str::to_owned),
             // A pause without an end belongs to a failover or a shutdown.
             pause_ms: (self.core.pause().filter(|it| it.until_ms < u64::MAX))
                 .map_or(0, |it| it.until_ms - self.core.now.mono_ms()),
@@ -173,7 +176,7 @@ fn own_log(ex: &Executor) -> Option<(String, LogReport)> {
         upstream: origin.map(|it| join_address(&it.host, it.port)),
         archive_lag_ms,
         slowest_archive,
-standby: crate::standby::report::link(ex),
+        standby: crate::standby::report::link(ex),
         awaits_archive: journal.awaits_archive(),
         is_standby: journal.replica().is_passive(),
         is_mirrored: journal

@@ -54,6 +54,16 @@ pub(super) fn set_following(ex: &mut Executor, is_following: bool) {
     }
 }
 
+pub(super) fn note_problem(ex: &mut Executor, why: Option<String>) {
+    let problem = why.map(|it| format!("Cannot take the source's users and settings: {it}"));
+    if let Some(text) = &problem
+        && problem != ex.shared_settings.follow_problem
+    {
+        tracing::warn!("{text}");
+    }
+    ex.shared_settings.follow_problem = problem;
+}
+
 fn values(ex: &Executor) -> Map {
     let mut values = values_of(&ex.core.config, &ex.access.users);
     let own = node_user(ex).map(user_key);

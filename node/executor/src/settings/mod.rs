@@ -240,6 +240,8 @@ pub(crate) struct SharedSettings {
     pub standing: Standing,
     /// Whether the site was a standby at this node's latest turn. A witness has no other way to know.
     is_following: bool,
+    /// Why this node, as a standby's primary, cannot take the source's values.
+    pub follow_problem: Option<String>,
     /// The users' part of [`followed_digest`], after the version of the users that it describes.
     users_digest: std::cell::Cell<Option<(u64, u64)>>,
     /// The figures of the other nodes, during a turn that needs them.

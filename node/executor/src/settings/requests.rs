@@ -25,6 +25,7 @@ requests! { ex:
     DraftUpkeep(keys: Vec<(NodeId, Vec<u8>)>) -> () { super::upkeep::perform(ex, keys) }
     SetFollowing(is_following: bool) -> () { super::followed::set_following(ex, is_following) }
     DraftFollowed(text: String) -> Result<(), String> { super::followed::draft(ex, &text) }
+    NoteFollowProblem(why: Option<String>) -> () { super::followed::note_problem(ex, why) }
     IsTiered() -> bool { ex.core.config.yes("ext-storage-enabled") || ex.core.engine.has_cold() }
     /// Returns `None` if replicated changes do not apply to this node.
     ReadFootprint() -> Option<Footprint> { crate::acl::replicates_settings(ex).then(|| Footprint::of(ex)) }

@@ -6,6 +6,7 @@ use crate::core::routing::Endpoint;
 use crate::executor::Executor;
 use crate::migration::slots::has_pending_records;
 use holdfast_cluster_bus::Reach;
+use holdfast_planner::report::StandbyLink;
 use holdfast_planner::report::join_address;
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -44,7 +45,19 @@ fn problem(ex: &Executor) -> Option<Problem> {
             text: FENCED.into(),
         });
     }
-    ex.standby.peer.problem(ex.core.now.mono_ms())
+    let follows = ex.core.leads() && ex.core.pairing()?.is_reading();
+    let settings = ex
+        .shared_settings
+        .follow_problem
+        .clone()
+        .filter(|_| follows);
+    ex.standby
+        .peer
+        .problem(ex.core.now.mono_ms())
+        .or(settings.map(|text| Problem {
+            kind: ProblemKind::Settings,
+            text,
+        }))
 }
 
 fn address(node: &Endpoint, reach: Reach) -> Option<String> {
@@ -79,10 +92,42 @@ pub(crate) fn report(ex: &Executor, reach: Option<Reach>) -> Result<Report, &'st
     })
 }
 
+/// Returns what `holdfast status` and `INFO` show. A problem's text is omitted, because it can name
+/// keys and users.
+pub(crate) fn link(ex: &Executor) -> Option<StandbyLink> {
+    let pairing = ex.core.pairing()?;
+    let role = pairing.role;
+    let is_copying = role.is_incomplete()
+        || matches!(
+            role,
+            Role::Source {
+                is_copied: false,
+                ..
+            }
+        );
+    let problem = problem(ex).map(|it| match it.kind {
+        ProblemKind::Unreachable => "unreachable",
+        ProblemKind::Tls => "tls",
+        ProblemKind::Rejected => "rejected",
+        ProblemKind::Gap => "gap",
+        ProblemKind::Full => "full",
+        ProblemKind::Apply => "apply",
+        ProblemKind::Settings => "settings",
+        ProblemKind::TwoSources => "two_sources",
+    });
+    Some(StandbyLink {
+        role: role.name().into(),
+        lag_ms: lag_ms(ex),
+        is_copying,
+        is_stopped: pairing.stopped.is_some(),
+        problem: problem.map(String::from),
+    })
+}
+
 /// Writes a paired shard's fields. Only its leader knows the link's state, and a lag of -1 is
 /// unknown.
 pub(crate) fn info(ex: &Executor, out: &mut String) {
-    let Some(pairing) = ex.core.pairing() else {
+    let Some((pairing, link)) = ex.core.pairing().zip(link(ex)) else {
         return;
     };
     let (role, generation) = (pairing.role, pairing.generation);
@@ -95,28 +140,13 @@ pub(crate) fn info(ex: &Executor, out: &mut String) {
     if !ex.core.leads() {
         return;
     }
-    let is_copying = role.is_incomplete()
-        || matches!(
-            role,
-            Role::Source {
-                is_copied: false,
-                ..
-            }
-        );
-    let lag = lag_ms(ex).map_or("-1".into(), |ms| format!("{}.{:03}", ms / 1000, ms % 1000));
-    let problem = problem(ex).map_or("none", |it| match it.kind {
-        ProblemKind::Unreachable => "unreachable",
-        ProblemKind::Tls => "tls",
-        ProblemKind::Rejected => "rejected",
-        ProblemKind::Gap => "gap",
-        ProblemKind::Full => "full",
-        ProblemKind::Apply => "apply",
-        ProblemKind::Settings => "settings",
-        ProblemKind::TwoSources => "two_sources",
-    });
+    let lag = link
+        .lag_ms
+        .map_or("-1".into(), |ms| format!("{}.{:03}", ms / 1000, ms % 1000));
+    let problem = link.problem.as_deref().unwrap_or("none");
     let _ = write!(
         out,
         "standby_copying:{}\r\nstandby_lag_seconds:{lag}\r\nstandby_problem:{problem}\r\n",
-        u8::from(is_copying)
+        u8::from(link.is_copying)
     );
 }

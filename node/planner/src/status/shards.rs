@@ -50,7 +50,7 @@ pub(super) fn describe(view: &View<'_>, shard: &Shard, problems: &[Problem]) -> 
             .then(|| is_serving && voters.writes_without_any(Domain::Zone))
             .filter(|&survives| !survives || voters.is_placed(Domain::Zone)),
         archive_lag_ms: shard.primary.as_ref().and(shard.log.archive_lag_ms),
-standby: super::standby::of_shard(shard),
+        standby: super::standby::of_shard(shard),
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
         );
         found.extend(unfinished_work(view, shard));
         found.extend(archive(view, shard));
-found.extend(super::standby::problem(view, shard));
+        found.extend(super::standby::problem(view, shard));
         for problem in &mut found {
             problem.shard = Some(shard.name().into());
         }

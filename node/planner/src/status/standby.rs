@@ -18,11 +18,20 @@ pub struct StandbyStatus {
 }
 
 pub(super) fn of_site(shards: &[ShardStatus]) -> Option<StandbyStatus> {
-    let mut roles = shards.iter().filter_map(|it| Some(&*it.standby.as_ref()?.role));
+    let mut roles = shards
+        .iter()
+        .filter_map(|it| Some(&*it.standby.as_ref()?.role));
     let first = roles.next()?;
-    let mut needed = shards.iter().filter(|it| it.slots > 0 || it.standby.is_some());
+    let mut needed = shards
+        .iter()
+        .filter(|it| it.slots > 0 || it.standby.is_some());
     Some(StandbyStatus {
-        role: if roles.all(|it| it == first) { first } else { "mixed" }.into(),
+        role: if roles.all(|it| it == first) {
+            first
+        } else {
+            "mixed"
+        }
+        .into(),
         lag_ms: needed.try_fold(0, |max, it| Some(it.standby.as_ref()?.lag_ms?.max(max))),
     })
 }
@@ -65,7 +74,10 @@ fn explain(problem: &str) -> (&'static str, &'static str) {
             "accepts writes, and so does the other site",
             "Send all clients to one site, and see docs/standby.md.",
         ),
-        _ => ("has a stalled standby link", "Check the log of the standby's primary."),
+        _ => (
+            "has a stalled standby link",
+            "Check the log of the standby's primary.",
+        ),
     }
 }
 
@@ -75,26 +87,39 @@ pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let about = |text: &str| format!("{} {text}", view.subject(shard));
     let warn = |kind, text: &str, remedy: &str| Some(Warning.problem(kind, about(text), remedy));
     let create = "Pair the sites again: holdfast standby create --from SOURCE --to STANDBY";
-    let switch = "If no switchover is running, complete it: holdfast standby switchover --to HOST:PORT";
+    let switch =
+        "If no switchover is running, complete it: holdfast standby switchover --to HOST:PORT";
     let check = "If this lasts, check the other site, and the network between the sites.";
     let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
     let Some(link) = &shard.log.standby else {
         links.next().filter(|_| !shard.slots.is_empty())?;
-        return warn("standby_missing", "is not paired with the other site, but other shards are", create);
+        return warn(
+            "standby_missing",
+            "is not paired with the other site, but other shards are",
+            create,
+        );
     };
     match (&*link.role, &link.problem, link.lag_ms) {
-        ("demoted", ..) => {
-            Some(Critical.problem("standby_switching", about("has stopped writes for a switchover"), switch))
-        }
-        ("fenced", ..) => warn("standby_fenced", "is fenced: it neither takes writes nor follows the other site", create),
+        ("demoted", ..) => Some(Critical.problem(
+            "standby_switching",
+            about("has stopped writes for a switchover"),
+            switch,
+        )),
+        ("fenced", ..) => warn(
+            "standby_fenced",
+            "is fenced: it neither takes writes nor follows the other site",
+            create,
+        ),
         _ if link.is_stopped => warn(
             "standby_stopped",
             "is in the middle of a promotion or removal",
             "If holdfast standby promote or remove was interrupted, run it again.",
         ),
-        ("standby", ..) if links.any(|it| it.role == "source") => {
-            Some(Critical.problem("standby_switching", about("is a standby, but other shards take writes"), switch))
-        }
+        ("standby", ..) if links.any(|it| it.role == "source") => Some(Critical.problem(
+            "standby_switching",
+            about("is a standby, but other shards take writes"),
+            switch,
+        )),
         (_, Some(problem), _) => {
             let (text, remedy) = explain(problem);
             warn("standby_link", text, remedy)
@@ -106,6 +131,10 @@ pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         ),
         (.., None) => warn("standby_behind", "has an unknown standby lag", check),
         (.., Some(..=LAG_MS_MAX)) => None,
-        (.., Some(ms)) => warn("standby_behind", &format!("has a standby lag of {} s", ms / 1000), check),
+        (.., Some(ms)) => warn(
+            "standby_behind",
+            &format!("has a standby lag of {} s", ms / 1000),
+            check,
+        ),
     }
 }

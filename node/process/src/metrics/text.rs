@@ -193,7 +193,7 @@ pub(super) fn render(notes: &Notes) -> String {
     for (name, label) in [
         ("durability_health", "condition"),
         ("ext_storage_state", "state"),
-("standby_role", "role"),
+        ("standby_role", "role"),
     ] {
         let value = field(&notes.info, name);
         out.each((name, "gauge"), label, value.as_slice(), |it| {

@@ -3,7 +3,11 @@
 use super::*;
 
 fn paired(role: &str, edit: fn(&mut StandbyLink)) -> World {
-    let good = StandbyLink { role: role.into(), lag_ms: Some(40), ..StandbyLink::default() };
+    let good = StandbyLink {
+        role: role.into(),
+        lag_ms: Some(40),
+        ..StandbyLink::default()
+    };
     let mut edited = good.clone();
     edit(&mut edited);
     cluster()
@@ -15,14 +19,40 @@ fn paired(role: &str, edit: fn(&mut StandbyLink)) -> World {
 fn only_a_link_with_verified_progress_is_healthy() {
     let lag = |world, verdict, kind| check(world, verdict, kind).standby.unwrap().lag_ms;
     for role in ["source", "standby"] {
-        assert_eq!(lag(paired(role, |it| it.lag_ms = Some(90)), Healthy, ""), Some(90));
-        assert_eq!(lag(paired(role, |it| it.lag_ms = None), AtRisk, "standby_behind"), None);
+        assert_eq!(
+            lag(paired(role, |it| it.lag_ms = Some(90)), Healthy, ""),
+            Some(90)
+        );
+        assert_eq!(
+            lag(
+                paired(role, |it| it.lag_ms = None),
+                AtRisk,
+                "standby_behind"
+            ),
+            None
+        );
         let partial = paired(role, |_| ()).with("a1", |it| it.logs[0].standby = None);
         assert_eq!(lag(partial, AtRisk, "standby_missing"), None);
-        check(paired(role, |it| it.lag_ms = Some(11_000)), AtRisk, "standby_behind");
-        check(paired(role, |it| it.problem = Some("new".into())), AtRisk, "standby_link");
-        check(paired(role, |it| it.is_copying = true), AtRisk, "standby_copying");
-        check(paired(role, |it| it.is_stopped = true), AtRisk, "standby_stopped");
+        check(
+            paired(role, |it| it.lag_ms = Some(11_000)),
+            AtRisk,
+            "standby_behind",
+        );
+        check(
+            paired(role, |it| it.problem = Some("new".into())),
+            AtRisk,
+            "standby_link",
+        );
+        check(
+            paired(role, |it| it.is_copying = true),
+            AtRisk,
+            "standby_copying",
+        );
+        check(
+            paired(role, |it| it.is_stopped = true),
+            AtRisk,
+            "standby_stopped",
+        );
     }
     check(paired("fenced", |_| ()), AtRisk, "standby_fenced");
 }
@@ -30,6 +60,10 @@ fn only_a_link_with_verified_progress_is_healthy() {
 #[test]
 fn an_unfinished_switchover_is_an_outage() {
     check(paired("demoted", |_| ()), NotServing, "standby_switching");
-    let status = check(paired("standby", |it| it.role = "source".into()), NotServing, "standby_switching");
+    let status = check(
+        paired("standby", |it| it.role = "source".into()),
+        NotServing,
+        "standby_switching",
+    );
     assert_eq!(status.standby.unwrap().role, "mixed");
 }

@@ -220,14 +220,16 @@ fn activity(status: &Status, style: Style) -> Vec<String> {
         .settings_shard
         .iter()
         .filter(|_| status.shards.len() > 1);
-let standby = status.standby.iter().map(|it| {
-let lag = it.lag_ms.map_or("unknown".into(), |ms| format!("{:.1} s", ms as f64 / 1e3));
-format!("Site role: {}. Standby lag: {lag}", it.role)
-});
+    let standby = status.standby.iter().map(|it| {
+        let lag = it
+            .lag_ms
+            .map_or("unknown".into(), |ms| format!("{:.1} s", ms as f64 / 1e3));
+        format!("Site role: {}. Standby lag: {lag}", it.role)
+    });
     running
         .chain(migrations)
         .chain(role.map(|it| format!("Shard {it} orders the changes of users and settings.")))
-.chain(standby)
+        .chain(standby)
         .chain(archive)
         .map(|line| style.paint(&line, PLAIN))
         .collect()
