@@ -89,7 +89,6 @@ pub(crate) use dispatch::{
 pub(crate) use outcomes::SUSPECTED;
 pub(crate) use preludes::apply_prelude;
 pub(crate) use proxy::dispatch::has_proxy_started;
-pub(crate) use proxy::sites::release_blocked_to_source;
 pub(crate) use receive::{expire_forwarded, on_forwarding, process_loopback, send_over_links};
 pub(crate) use replica_reads::{admit_read, await_round, returns_to_primary, serve_replica_reads};
 pub(crate) use split::parts::split_by_slot;

@@ -157,6 +157,5 @@ fn propose(ex: &mut Executor, change: Change) -> Result<ChangeId, Refusal> {
 /// do.
 fn stop_writes(ex: &mut Executor) {
     ex.break_stream();
-    crate::forwarding::release_blocked_to_source(ex);
     blocking::rerun_blocked(ex, |_| true);
 }

@@ -5,8 +5,8 @@
 //! commands that it has executed, and the proxy resends the others. Receipts stay at the site that
 //! wrote them, so an interrupted session is recovered there, even after the switchover.
 
+use crate::connection::ConnId;
 use crate::connection::forwarded_client::{EndReason, LinkId};
-use crate::connection::{ConnId, State};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::forwarding::dispatch::end_forwarded_client;
@@ -145,15 +145,6 @@ pub(crate) fn leave_to_source(ex: &mut Executor, id: ConnId) -> bool {
         );
     }
     leaves
-}
-
-/// Does the same for the blocked clients, when this node stops being the source.
-pub(crate) fn release_blocked_to_source(ex: &mut Executor) {
-    for id in ex.forwarding.all_forwarded_clients() {
-        if (ex.core.conns.get(id)).is_some_and(|c| matches!(c.state, State::Blocked(_))) {
-            leave_to_source(ex, id);
-        }
-    }
 }
 
 #[cfg(test)]
