@@ -65,10 +65,7 @@ impl Control {
             (ToControl::Log(token, request, pools), _) => {
                 spawn(serve_command(executor, shard(), pools, token, *request));
             }
-            (ToControl::Standby(token, request), _) => {
-                let holdfast_standby::Request::Probe { address, is_tls } = *request else {
-                    return refuse(&executor, token, "syntax error");
-                };
+            (ToControl::Standby(token, (address, is_tls)), _) => {
                 let tls = self.env.settings.credentials.tls.clone();
                 spawn(async move {
                     let result = crate::standby::probe(&tls, &address, is_tls).await;

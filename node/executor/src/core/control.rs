@@ -126,8 +126,9 @@ pub enum ToControl {
     /// `HOLDFAST LOG`. Answered with [`ToExecutor::Reply`] or `DeliverLogData`.
     Log(DeferredToken, Box<holdfast_feed::Request>, Pools),
     ReadLog(Box<LogRead>),
-    /// `HOLDFAST STANDBY PROBE`. Answered with [`ToExecutor::Reply`].
-    Standby(DeferredToken, Box<holdfast_standby::Request>),
+    /// `HOLDFAST STANDBY PROBE`, with the address and whether it uses TLS. Answered with
+    /// [`ToExecutor::Reply`].
+    Standby(DeferredToken, (String, bool)),
     /// Resets the cluster bus counters (`CONFIG RESETSTAT`).
     ResetStats,
     /// A `CLUSTER` command that this replica received in its primary's replication stream. If the

@@ -53,8 +53,9 @@ fn execute(ex: &mut Executor, id: ConnId, request: Request) -> Result<(), String
         }
         Request::Probe { address, is_tls } => {
             let token = ex.core.await_answer(id);
-            let request = Box::new(Request::Probe { address, is_tls });
-            ex.core.control.send(ToControl::Standby(token, request));
+            ex.core
+                .control
+                .send(ToControl::Standby(token, (address, is_tls)));
         }
         Request::Login(secret) => {
             login::log_in(&mut ex.core, id, &secret)?;

@@ -60,7 +60,7 @@ fn problem(ex: &Executor) -> Option<Problem> {
         }))
 }
 
-fn address(node: &Endpoint, reach: Reach) -> Option<String> {
+pub(super) fn address(node: &Endpoint, reach: Reach) -> Option<String> {
     let (host, port) = match node.place_for(reach) {
         ("" | "?", port) => (node.ip.as_str(), port),
         place => place,
