@@ -168,7 +168,7 @@ fn create_checks_the_target_and_replaces_its_login() {
     succeed(&create);
     let mut target = Client::connect(to).expect("a connection");
     target.ok("AUTH east");
-    assert_eq!(target.ask("KEYS *"), "large");
+    assert_eq!(words(&target.run("KEYS *")), "large");
     source.ok("SET later 1");
     wait_until("the write to arrive", || target.ask("EXISTS later") == "1");
 
