@@ -7,12 +7,13 @@ mod transparency;
 pub use process::Proxy;
 
 use crate::harness::client::words;
-use crate::harness::cluster::free_port;
+use crate::harness::cluster::{TIME_LIMIT, free_port};
 use crate::harness::{Client, Cluster};
 use crate::tls::certificates::{Authority, TlsClient};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -259,6 +260,45 @@ fn clients_outlive_killed_and_frozen_primaries() {
     listeners.verify();
     check(&mut proxy.client(), &[("SUBSCRIBE more", "more 1")]);
     assert!(second == first || proxy.log().contains("primary 127.0.0.2"));
+}
+
+#[test]
+fn clients_follow_a_switchover_and_its_reversal() {
+    let [(mut east, first), (west, second)] = [(); 2].map(|()| {
+        let mut site = new_cluster().common("notify-keyspace-events K$");
+        let node = site.add_node(&["cluster-enabled no", "durability quorum"]);
+        site.start(node);
+        site.primary();
+        (site, node)
+    });
+    let [from, to] = [east.port(first), west.port(second)].map(|it| format!("127.0.0.1:{it}"));
+    let standby = |line: String| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+        command.arg("standby").args(line.split(' ')).arg("--yes");
+        let (is_done, output) = crate::tools::run(&mut command, TIME_LIMIT * 2);
+        assert!(is_done, "{output}");
+    };
+    standby(format!("create --from {from} --to {to}"));
+    // The order of the sites does not matter.
+    let proxy = Proxy::start(&west, second, &format!("--standby {from}"));
+    let (mut listeners, mut watcher) = (Listeners::new(&proxy), proxy.client());
+    for site in [to, from] {
+        proxy.wait_for("/metrics", "proxy_standby_ok 1");
+        watcher.ok("WATCH w");
+        count_during(&mut east, &proxy, |_| {
+            standby(format!("switchover --to {site}"))
+        });
+        listeners.verify();
+        check(
+            &mut watcher,
+            &[
+                ("MULTI", "OK"),
+                ("SET w 1", "QUEUED"),
+                ("EXEC", ""),
+                ("EXISTS w", "0"),
+            ],
+        );
+    }
 }
 
 #[test]
