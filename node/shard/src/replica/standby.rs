@@ -60,10 +60,9 @@ impl Replica {
             && self.pending_change().is_none_or(keeps_reading)
     }
 
-    /// Returns whether the committed state has an unfinished slot migration of either kind.
+    /// Returns whether the committed state has an unfinished slot migration or quarantined slots.
     pub fn has_open_moves(&self) -> bool {
-        let mut marked = self.slots.all_migrating().chain(self.slots.all_importing());
-        marked.next().is_some() || !self.slots.unfinished().is_empty()
+        self.slots.has_open_moves()
     }
 
     fn context(&self, index: u64, tag: Tag, time_ms: u64) -> Context {
