@@ -93,6 +93,7 @@ mod shared_settings;
 mod slow_primary;
 mod stalled_files;
 mod standby;
+mod standby_cluster;
 mod status;
 mod status_page;
 mod steady;
