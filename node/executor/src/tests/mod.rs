@@ -32,6 +32,7 @@ mod memory_room;
 mod migrate;
 mod migration;
 mod migration_stream;
+mod mirror;
 mod module_memory;
 mod modules;
 mod outages;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Its used memory is that of the engine's entries.
-struct DiskHost(Arc<MemDisk>);
+pub(super) struct DiskHost(pub Arc<MemDisk>);
 
 impl Host for DiskHost {
     fn sleep(&self, _: Duration) {}

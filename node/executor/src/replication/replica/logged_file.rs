@@ -227,7 +227,8 @@ pub(crate) fn admit_piece(
     let adds_data = long.front().is_some_and(|it| it.collection.is_some()) || is_ready && has_keys;
     if adds_data && crate::memory::margin::is_short(&ex.core) {
         let core = &ex.core;
-        let may_free = core.engine.pending_free() > 0 || !core.fx.is_empty() || !has_room_in_log(core);
+        let may_free =
+            core.engine.pending_free() > 0 || !core.fx.is_empty() || !has_room_in_log(core);
         return may_free.then_some(false).ok_or(LACKS_MEMORY);
     }
     Ok(is_ready)
@@ -258,11 +259,17 @@ pub(crate) fn empty_logged_data(ex: &mut Executor) {
 
 /// Loads the wanted keys of a batch and emits a `RESTORE` effect for each. Keys with large values
 /// are returned instead, for `log_long_keys`.
-pub(crate) fn log_keys(core: &mut Core, batch: &mut LoadBatch, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Vec<LongKey>, String> {
+pub(crate) fn log_keys(
+    core: &mut Core,
+    batch: &mut LoadBatch,
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<LongKey>, String> {
     let codec = DumpCodec::default();
     let mut long = Vec::new();
     while let Some(it) = Collection::take(core, batch) {
- if !is_wanted(&it.key) { continue; }
+        if !is_wanted(&it.key) {
+            continue;
+        }
         let ttl = format_i64(it.expire_at_ms.unwrap_or(0).try_into().unwrap_or(i64::MAX));
         let mut key = LongKey::new(it.db, &it.key, ttl.as_bytes(), Vec::new());
         key.collection = Some(it);
@@ -273,7 +280,9 @@ pub(crate) fn log_keys(core: &mut Core, batch: &mut LoadBatch, is_wanted: impl F
     let mut refusal = None;
     let (engine, fx) = (&mut core.engine, &mut core.fx);
     let loaded = engine.load_shown(batch, |db, key, expire_at_ms, value| {
- if !is_wanted(key) { return false; }
+        if !is_wanted(key) {
+            return false;
+        }
         if !takes_modules && matches!(value, ValueRef::Boxed(_)) {
             refusal = Some(modules::NOT_YET);
             return false;
@@ -304,8 +313,7 @@ pub(crate) fn log_keys(core: &mut Core, batch: &mut LoadBatch, is_wanted: impl F
 /// Logs the keys from the primary's RDB file that are too large for one log entry, in parts, as
 /// far as the log has capacity. Returns whether all of them were logged.
 fn log_long_keys(ex: &mut Executor, long: &mut VecDeque<LongKey>) -> bool {
-    while let Some(mut key) = long.pop_front()
-    {
+    while let Some(mut key) = long.pop_front() {
         let has_room = has_room_in_log(&ex.core) && !crate::memory::margin::is_short(&ex.core);
         if let Some(it) = key.collection.take_if(|_| has_room) {
             match it.advance(&mut ex.core) {

@@ -28,7 +28,8 @@ impl Prefetch {
             let Body::Effects(effects) = &record.body else {
                 break;
             };
-            values_bytes += (core.engine).cold_needs_of_effects(effects, &mut 0, Some(&it.pin), &mut it.keys);
+            values_bytes +=
+                (core.engine).cold_needs_of_effects(effects, &mut 0, Some(&it.pin), &mut it.keys);
             effects_bytes += effects.len();
             it.upto = record.index;
             if effects_bytes >= EFFECTS_BYTES_MAX || values_bytes >= VALUES_BYTES_MAX {
@@ -36,7 +37,11 @@ impl Prefetch {
             }
         }
         if let Some(store) = core.tier.store_mut() {
-            for key in it.keys.iter().filter(|key| !holdfast_engine::repair::is_lost(&key.cold)) {
+            for key in it
+                .keys
+                .iter()
+                .filter(|key| !holdfast_engine::repair::is_lost(&key.cold))
+            {
                 store.fetch(key.clone());
             }
             store.submit();
@@ -47,7 +52,12 @@ impl Prefetch {
     /// Returns whether all values are in memory.
     pub fn is_ready(&mut self, ex: &mut Executor) -> Result<bool, MirrorError> {
         while let Some(key) = self.keys.last() {
-            if ex.core.tier.store().is_some_and(|it| it.is_fetching(&key.cold)) {
+            if ex
+                .core
+                .tier
+                .store()
+                .is_some_and(|it| it.is_fetching(&key.cold))
+            {
                 return Ok(false);
             }
             let loaded = ex.core.engine.load_cold(key.db, &key.key);

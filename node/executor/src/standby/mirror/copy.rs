@@ -11,7 +11,11 @@ use crate::replication::replica::logged_file::{admit_piece, log_keys};
 use holdfast_engine::key_slot;
 use holdfast_feed::Snapshot;
 
-pub(super) fn begin(ex: &mut Executor, session: &mut Session, snapshot: Snapshot) -> Result<bool, MirrorError> {
+pub(super) fn begin(
+    ex: &mut Executor,
+    session: &mut Session,
+    snapshot: Snapshot,
+) -> Result<bool, MirrorError> {
     if session.reached.is_some() || session.snapshot.is_some() {
         return Err(MirrorError::Ended);
     }
@@ -19,7 +23,9 @@ pub(super) fn begin(ex: &mut Executor, session: &mut Session, snapshot: Snapshot
         return Ok(false);
     }
     if ex.core.shard.journal.slots().map(|it| it.hidden()) != Some(snapshot.slots.hidden()) {
-        return Err(failure("The source's snapshot has held keys or an unfinished slot move"));
+        return Err(failure(
+            "The source's snapshot has held keys or an unfinished slot move",
+        ));
     }
     if has_data(&ex.core) {
         delete_data(ex);
@@ -29,7 +35,11 @@ pub(super) fn begin(ex: &mut Executor, session: &mut Session, snapshot: Snapshot
     Ok(true)
 }
 
-pub(super) fn log_piece(ex: &mut Executor, session: &mut Session, piece: Loaded) -> Result<Taken, MirrorError> {
+pub(super) fn log_piece(
+    ex: &mut Executor,
+    session: &mut Session,
+    piece: Loaded,
+) -> Result<Taken, MirrorError> {
     let snapshot = session.snapshot.as_ref().ok_or(MirrorError::Ended)?;
     if must_wait(ex) || !admit_piece(ex, &mut session.long, &piece).map_err(failure)? {
         return Ok(Taken::Later(piece));
@@ -56,7 +66,11 @@ pub(super) fn log_piece(ex: &mut Executor, session: &mut Session, piece: Loaded)
             ex.note_background_writes();
             return Ok(Taken::End(SyncEnd::Loaded));
         }
-        Loaded::Accepted | Loaded::Aux(..) | Loaded::Expect { .. } | Loaded::EmptyKey(_) | Loaded::SlotImport(..) => {}
+        Loaded::Accepted
+        | Loaded::Aux(..)
+        | Loaded::Expect { .. }
+        | Loaded::EmptyKey(_)
+        | Loaded::SlotImport(..) => {}
     }
     Ok(Taken::Piece(None))
 }

@@ -118,7 +118,10 @@ impl Session {
         let complete_ms = time_ms.unwrap_or(self.complete_ms);
         (self.reached, self.complete_ms) = (Some(position), complete_ms);
         self.logged_ms = core.now.mono_ms();
-        Progress::At { position, complete_ms }
+        Progress::At {
+            position,
+            complete_ms,
+        }
     }
 
     /// Adds the progress to the next entry, which the caller must propose at once.
@@ -157,7 +160,10 @@ fn leader(core: &Core) -> Option<&Replica> {
 /// not delete the keys of later records.
 fn must_wait(ex: &mut Executor) -> bool {
     let core = &ex.core;
- if holds_all_writes(core) { ex.huge_values.await_one(core); return true; }
+    if holds_all_writes(core) {
+        ex.huge_values.await_one(core);
+        return true;
+    }
     !leader(core).is_some_and(|it| it.may_mirror() && it.pending_records().is_empty())
         || !has_room_in_log(core)
         || core.engine.snapshot_writable_bytes() > pending_limit(core)

@@ -60,12 +60,21 @@ pub enum Mirrored {
     Slots(SlotChange, Position, Records),
 }
 
-pub(super) fn advance(ex: &mut Executor, session: &mut Session, mut records: Records) -> Result<Mirrored, MirrorError> {
+pub(super) fn advance(
+    ex: &mut Executor,
+    session: &mut Session,
+    mut records: Records,
+) -> Result<Mirrored, MirrorError> {
     let reached = session.reached.ok_or(MirrorError::Ended)?;
     let next = records.next;
     let is_repeated = |it: &Record| it.index <= reached.index;
-    if next.shard != reached.shard || next.index < reached.index || records.queue.front().is_some_and(is_repeated) {
-        return Err(MirrorError::Failed(format!("The source's records do not follow {reached}")));
+    if next.shard != reached.shard
+        || next.index < reached.index
+        || records.queue.front().is_some_and(is_repeated)
+    {
+        return Err(MirrorError::Failed(format!(
+            "The source's records do not follow {reached}"
+        )));
     }
     if must_wait(ex) {
         return Ok(Mirrored::Later(records));
@@ -99,7 +108,12 @@ pub(super) fn advance(ex: &mut Executor, session: &mut Session, mut records: Rec
 }
 
 /// Returns whether the first of `records`, which has `effects`, can be applied now.
-fn prepare(ex: &mut Executor, session: &mut Session, records: &Records, effects: &[u8]) -> Result<bool, MirrorError> {
+fn prepare(
+    ex: &mut Executor,
+    session: &mut Session,
+    records: &Records,
+    effects: &[u8],
+) -> Result<bool, MirrorError> {
     let core = &mut ex.core;
     // Prefetched records proceed, because their values cannot spill until then.
     if session.prefetch.is_none() && core.awaits_spilling() {
@@ -116,12 +130,17 @@ fn prepare(ex: &mut Executor, session: &mut Session, records: &Records, effects:
     if session.prefetch.is_none() && core.engine.has_cold() {
         session.prefetch = Some(Prefetch::start(core, &records.queue));
     }
-    session.prefetch.as_mut().map_or(Ok(true), |it| it.is_ready(ex))
+    session
+        .prefetch
+        .as_mut()
+        .map_or(Ok(true), |it| it.is_ready(ex))
 }
 
 /// Proposes as much of a large record as the log accepts, and returns whether that was all.
 fn log_parts(core: &mut Core, session: &mut Session, effects: &[u8]) -> Result<bool, MirrorError> {
-    session.unit = session.unit.or_else(|| Some((core.shard.journal.begin_unit()?, 0)));
+    session.unit = session
+        .unit
+        .or_else(|| Some((core.shard.journal.begin_unit()?, 0)));
     let (unit, proposed) = session.unit.as_mut().ok_or(MirrorError::Ended)?;
     for part in effects[*proposed..].chunks(PART_BYTES) {
         if !has_room_in_log(core) || !core.shard.journal.append_part(*unit, part.to_vec()) {
@@ -133,7 +152,11 @@ fn log_parts(core: &mut Core, session: &mut Session, effects: &[u8]) -> Result<b
 }
 
 /// Applies the first record, which is prepared, and any further ones that fit into its entry.
-fn log_entry(ex: &mut Executor, session: &mut Session, records: &mut Records) -> Result<(), MirrorError> {
+fn log_entry(
+    ex: &mut Executor,
+    session: &mut Session,
+    records: &mut Records,
+) -> Result<(), MirrorError> {
     let began_ns = ex.core.observer.now_ns();
     let took_ns = |core: &Core| core.observer.now_ns().saturating_sub(began_ns);
     let upto = session.prefetch.as_ref().map_or(u64::MAX, |it| it.upto);
@@ -196,7 +219,9 @@ fn append(ex: &mut Executor, effects: &[u8], unit: Option<u64>) {
     // A replica outside the shard may not know the command that carries imported keys.
     if ex.replicas.is_active()
         && journal.slots().is_some_and(|it| !it.hidden().is_empty())
-        && effects.windows(KEYS_EFFECT.len()).any(|it| it == KEYS_EFFECT)
+        && effects
+            .windows(KEYS_EFFECT.len())
+            .any(|it| it == KEYS_EFFECT)
     {
         ex.break_stream();
     }
@@ -224,10 +249,17 @@ fn roll_back(ex: &mut Executor, position: Position, cause: ApplyError) -> Mirror
     ex.core.fx.note_flush_all();
     ex.note_background_writes();
     let (error, until_ms) = match cause {
-        ApplyError::Unreadable(it) => (on_unreadable(ex, &it), ex.core.now.mono_ms() + UNREADABLE_MS),
+        ApplyError::Unreadable(it) => (
+            on_unreadable(ex, &it),
+            ex.core.now.mono_ms() + UNREADABLE_MS,
+        ),
         _ => (MirrorError::Diverged(text), u64::MAX),
     };
-    ex.standby.mirror.refusal = Some(Refusal { position, error: error.clone(), until_ms });
+    ex.standby.mirror.refusal = Some(Refusal {
+        position,
+        error: error.clone(),
+        until_ms,
+    });
     error
 }
 
@@ -241,10 +273,18 @@ pub(super) fn log_slots(
         return Ok(false);
     }
     // The position would advance even if the members rejected a record.
-    let mut slots = ex.core.shard.journal.slots().ok_or(MirrorError::Ended)?.clone();
+    let mut slots = ex
+        .core
+        .shard
+        .journal
+        .slots()
+        .ok_or(MirrorError::Ended)?
+        .clone();
     for record in &records {
         slots.apply(record).map_err(|error| {
-            MirrorError::Diverged(format!("The source's slot change cannot be applied: {error}"))
+            MirrorError::Diverged(format!(
+                "The source's slot change cannot be applied: {error}"
+            ))
         })?;
     }
     let last = records.pop();
