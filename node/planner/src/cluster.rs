@@ -488,7 +488,7 @@ impl Cluster {
 
     /// Returns `false` for the shard of its own that an unused data node has.
     pub fn is_in_use(&self, shard: &Shard) -> bool {
-        shard.log.members.len() > 1 || self.has_data(shard)
+        shard.log.members.len() > 1 || self.has_data(shard) || shard.log.is_mirrored.is_some()
     }
 
     /// Returns a member's condition. It is ready only if it says so itself and its shard agrees,

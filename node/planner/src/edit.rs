@@ -378,7 +378,7 @@ fn new_node_list(
 pub fn rebalance(cluster: &Cluster, balance: Balance, primaries: bool) -> Result<Shape, String> {
     let mut shape = cluster_shape(cluster)?;
     if balance != Balance::Keep {
-        crate::plan::check_slots_may_move(cluster)?;
+        crate::plan::check_slots_may_move(&shape, cluster)?;
     }
     shape.balance = balance;
     if primaries {

@@ -3,7 +3,7 @@
 
 use super::exec::{ExecEvent, PauseId, ShardStillNeeded, migrate_on_leadership};
 use super::paired;
-use super::pauses::{Leaving, pause_slots, resume_slots};
+use super::pauses::{Leaving, pause_slots, release_handed_off, resume_slots};
 use crate::blocking;
 use crate::core::Core;
 use crate::core::current_keys::CurrentKeys;
@@ -174,13 +174,20 @@ fn note_record(ex: &mut Executor, record: &SlotRecord, outcome: &Result<Applied,
         ex.watchers
             .break_watches_in(&mut ex.core, |slot| staging.slots.contains(slot));
     }
+    // A mirror runs no jobs, but its readers also wait for the new owner.
+    let is_mirroring = paired::is_passive(&ex.core) && ex.core.leads();
+    if let Ok(Applied::Forgotten(job, handed_off)) = outcome
+        && ex.migrate.leadership.is_none()
+    {
+        release_handed_off(ex, *job, handed_off.target_node);
+    }
     let (core, migrate) = (&mut ex.core, &mut ex.migrate);
-    if migrate.leadership.is_none() {
+    if migrate.leadership.is_none() && !is_mirroring {
         return;
     }
     let mut has_ended = false;
     match outcome {
-        Ok(Applied::Exported(job)) => {
+        Ok(Applied::Exported(job)) if !is_mirroring => {
             migrate.begun.insert(*job);
         }
         Ok(Applied::ExportAborted(job, _)) => {

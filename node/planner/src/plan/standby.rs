@@ -2,6 +2,7 @@
 
 use super::Next;
 use super::matching::Matched;
+use crate::Shape;
 use crate::cluster::{Cluster, Shard};
 
 /// Why a paired shard of a standby cannot be removed.
@@ -28,15 +29,17 @@ fn check<'a>(cluster: &Cluster, mut shards: impl Iterator<Item = &'a Shard>) -> 
     })
 }
 
-/// Checks that a standby relationship lets slots move between all shards.
+/// Checks that a standby relationship lets slots move between the shards of `shape`.
 ///
 /// # Errors
 /// Says what the operator must do first.
-pub fn check_slots_may_move(cluster: &Cluster) -> Result<(), String> {
-    check(
-        cluster,
-        cluster.shards.iter().filter(|it| cluster.is_in_use(it)),
-    )
+pub fn check_slots_may_move(shape: &Shape, cluster: &Cluster) -> Result<(), String> {
+    let nodes = shape
+        .shards
+        .iter()
+        .flat_map(|it| &it.nodes)
+        .filter_map(|name| cluster.find(name));
+    check(cluster, nodes.flat_map(|node| cluster.shards_of(node.id())))
 }
 
 /// Returns the outcome if a standby relationship forbids slot moves. Balancing is skipped, because a

@@ -90,7 +90,7 @@ pub fn run(task: &Task, mut options: Options) -> Result<(), String> {
         save_node_list(&mut screen, &options, &shape, &after);
         lease.finish();
         if matches!(task, Task::AddShard(_) | Task::Apply(_))
-            && let Err(reason) = check_slots_may_move(&after)
+            && let Err(reason) = check_slots_may_move(&shape, &after)
         {
             screen.line(&format!("Slots were not balanced: {reason}."));
         }
