@@ -73,7 +73,7 @@ fn standby_follows_resharding_and_settles_a_move_when_promoted() {
     holdfast(&format!("shard remove {east_a}"));
     refuses(&west, a, "CLUSTER RESET", "while it is paired");
     holdfast(&create);
-    holdfast(&format!("shard remove {west_a}"));
+    holdfast(&format!("node remove {west_a} --node {west_b}"));
     east.kill(a);
     west.kill(a);
     holdfast(&format!("standby switchover --to {west_b}"));
