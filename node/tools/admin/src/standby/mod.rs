@@ -113,9 +113,11 @@ fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), Stri
 fn switch(driver: &mut Driver) -> Result<(), String> {
     let signals = Signals::new().map_err(|error| format!("cannot handle signals: {error}"))?;
     let (mut began, limit) = (None, PAUSE_MAX.min(driver.timeout));
+    let mut needs_cancel = false;
     let watch = |driver: &mut Driver, orders: &[Order]| {
         let is_paused = driver.from.pairings().any(|it| !it.role.is_source());
         began = (is_paused || !orders.is_empty()).then(|| began.unwrap_or_else(Instant::now));
+        needs_cancel |= began.is_some();
         signals.hold(began.is_some());
         match began {
             _ if signals.have_come() => Err("interrupted".into()),
@@ -126,6 +128,9 @@ fn switch(driver: &mut Driver) -> Result<(), String> {
     let Err(error) = driver.run(plan::switchover, watch) else {
         return Ok(());
     };
+    if !needs_cancel {
+        return Err(unchanged(error));
+    }
     signals.hold(false);
     if let Err(cause) = driver.run(plan::cancel, |_, _| Ok(())) {
         return Err(format!(
