@@ -484,7 +484,7 @@ fn every_command_has_help_a_manual_page_and_completions() {
         .skip(1);
     let names = lines.map_while(|line| line.split_whitespace().next());
     let names: Vec<&str> = names.filter(|name| *name != "help").collect();
-    assert_eq!(names.len(), 27, "{overview}");
+    assert_eq!(names.len(), 28, "{overview}");
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     assert_eq!(
