@@ -29,9 +29,10 @@ fn fail(line: &str, reason: &str) {
 fn lone_server() -> (Cluster, u16) {
     let mut site = Cluster::new();
     let node = site.add_node(&["cluster-enabled no", "durability quorum"]);
+    let port = site.port(node);
+    site.configure(node, &format!("durable-nodes 127.0.0.1:{port}@{}", site.cluster_port(node)));
     site.start(node);
     site.primary();
-    let port = site.port(node);
     (site, port)
 }
 
@@ -152,6 +153,9 @@ fn create_checks_the_target_and_replaces_its_login() {
         &format!("create --from {from} --to {from}"),
         "same deployment",
     );
+    let unlisted = west.add_node(&["cluster-enabled no", "durability quorum"]);
+    west.start(unlisted);
+    fail(&format!("create --from {from} --to {}", west.port(unlisted)), "durable-nodes");
     fail(&create, "--yes");
     target.ok("SET own 1");
     fail(&format!("{create} --yes"), "has data");

@@ -3,6 +3,7 @@
 use super::site::{Shard, Site, in_parallel};
 use crate::common::command_line::parse_place;
 use crate::common::memory::Memory;
+use holdfast_planner::cluster::Node;
 use holdfast_standby::Request;
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
                 old.name
             ));
         }
+        site.cluster.running().try_for_each(shares_settings)?;
         for shard in &site.shards {
             site.running(shard)
                 .take(1)
@@ -55,6 +57,17 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Either site can become the standby, which stores its source's users as replicated settings.
+fn shares_settings(node: &Node) -> Result<(), String> {
+    let name = &node.name;
+    let directive = match &node.report {
+        Some(it) if !it.is_cluster && it.durable_nodes.is_empty() => format!("durable-nodes {name}"),
+        Some(it) if it.is_maxmemory_shared.is_none() => "replicate-settings yes".into(),
+        _ => return Ok(()),
+    };
+    Err(format!("{name} does not replicate users and settings. Restart it with '{directive}'"))
 }
 
 /// Checks that each node of `mirror` can hold the data of `source`.
