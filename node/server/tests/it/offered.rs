@@ -208,8 +208,10 @@ fn offered() -> Offer {
     let replica = cluster.add_node(&[&alone[..], &[&replicaof]].concat());
     let durable_port = free_port();
     let durable = cluster.add_node(&["durability quorum", &format!("metrics-port {durable_port}")]);
+    let standby = cluster.add_node(&["durability quorum"]);
     cluster.start_all();
     cluster.add_slots(durable, 0, 16383);
+    cluster.add_slots(standby, 0, 16383);
     cluster.wait("a replica that follows", |cluster| {
         cluster
             .client(replica)
@@ -221,6 +223,8 @@ fn offered() -> Offer {
     // Trigger an error, because error metrics appear only once one has occurred.
     cluster.client(primary).run("GET");
     cluster.client(durable).ok("SET key value EX 1000");
+    let (from, to) = (cluster.port(durable), cluster.port(standby));
+    crate::standby::succeed(&format!("create --from {from} --to {to}"));
     for node in [primary, replica, durable] {
         add_info(&mut cluster.client(node), &mut offer);
     }

@@ -13,7 +13,7 @@ fn standby(line: &str) -> (bool, String) {
 }
 
 #[track_caller]
-fn succeed(line: &str) -> String {
+pub fn succeed(line: &str) -> String {
     let (is_done, output) = standby(&format!("{line} --yes"));
     assert!(is_done, "{output}");
     output
@@ -30,7 +30,10 @@ fn lone_server() -> (Cluster, u16) {
     let mut site = Cluster::new();
     let node = site.add_node(&["cluster-enabled no", "durability quorum"]);
     let port = site.port(node);
-    site.configure(node, &format!("durable-nodes 127.0.0.1:{port}@{}", site.cluster_port(node)));
+    site.configure(
+        node,
+        &format!("durable-nodes 127.0.0.1:{port}@{}", site.cluster_port(node)),
+    );
     site.start(node);
     site.primary();
     (site, port)
@@ -155,7 +158,10 @@ fn create_checks_the_target_and_replaces_its_login() {
     );
     let unlisted = west.add_node(&["cluster-enabled no", "durability quorum"]);
     west.start(unlisted);
-    fail(&format!("create --from {from} --to {}", west.port(unlisted)), "durable-nodes");
+    fail(
+        &format!("create --from {from} --to {}", west.port(unlisted)),
+        "durable-nodes",
+    );
     fail(&create, "--yes");
     target.ok("SET own 1");
     fail(&format!("{create} --yes"), "has data");

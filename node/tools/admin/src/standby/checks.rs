@@ -63,11 +63,15 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
 fn shares_settings(node: &Node) -> Result<(), String> {
     let name = &node.name;
     let directive = match &node.report {
-        Some(it) if !it.is_cluster && it.durable_nodes.is_empty() => format!("durable-nodes {name}"),
+        Some(it) if !it.is_cluster && it.durable_nodes.is_empty() => {
+            format!("durable-nodes {name}")
+        }
         Some(it) if it.is_maxmemory_shared.is_none() => "replicate-settings yes".into(),
         _ => return Ok(()),
     };
-    Err(format!("{name} does not replicate users and settings. Restart it with '{directive}'"))
+    Err(format!(
+        "{name} does not replicate users and settings. Restart it with '{directive}'"
+    ))
 }
 
 /// Checks that each node of `mirror` can hold the data of `source`.
