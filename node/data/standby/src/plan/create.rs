@@ -37,6 +37,9 @@ pub fn create(from: &[Report], to: &[Report], options: &Create) -> Result<Step, 
     let all = [sources.as_slice(), &targets].concat();
     check_related(&all)?;
     check_sites(from, to)?;
+    if from.iter().chain(to).any(|it| !it.is_finalized) {
+        return Ok(Step::Wait(Wait::Finalization));
+    }
     let orphans = all.iter().filter(|it| {
         !from
             .iter()
@@ -102,9 +105,7 @@ pub fn create(from: &[Report], to: &[Report], options: &Create) -> Result<Step, 
 
 fn check_sites(from: &[Report], to: &[Report]) -> Result<(), Refused> {
     for report in from.iter().chain(to) {
-        if !report.is_finalized {
-            return refuse(report, "has an upgrade that is not finalized");
-        } else if report.is_replicating {
+        if report.is_replicating {
             return refuse(
                 report,
                 "replicates another server. Run REPLICAOF NO ONE first",

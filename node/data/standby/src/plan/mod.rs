@@ -40,6 +40,9 @@ pub enum Step {
 pub enum Wait {
     #[error("a shard has no leader")]
     Leader,
+    /// A new deployment finalizes by itself within seconds.
+    #[error("a shard has not finalized its log format")]
+    Finalization,
     #[error("the shards report different generations")]
     Reports,
     #[error("slots are being moved")]

@@ -37,6 +37,16 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
             ));
         }
         site.cluster.running().try_for_each(shares_settings)?;
+        if site
+            .cluster
+            .reports()
+            .any(|it| it.is_finalized == Some(false) && !it.is_new)
+        {
+            return Err(format!(
+                "{} can still be rolled back. Run 'holdfast upgrade finalize' first",
+                site.name
+            ));
+        }
         for shard in &site.shards {
             site.running(shard)
                 .take(1)
