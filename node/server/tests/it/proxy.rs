@@ -266,9 +266,8 @@ fn clients_outlive_killed_and_frozen_primaries() {
 fn clients_follow_a_switchover_and_its_reversal() {
     let [(mut east, first), (west, second)] = [(); 2].map(|()| {
         let mut site = new_cluster().common("notify-keyspace-events K$");
-        let node = site.add_node(&["cluster-enabled no", "durability quorum"]);
-        site.start(node);
-        site.primary();
+        site.add_durable_server();
+        let node = site.primary();
         (site, node)
     });
     let [from, to] = [east.port(first), west.port(second)].map(|it| format!("127.0.0.1:{it}"));
