@@ -87,19 +87,18 @@ impl QuorumJournal {
         lags.max().map(|(lag_ms, name)| (lag_ms, name.clone()))
     }
 
-    /// Returns whether an archive or the standby has yet to store the last change of the shard's slots.
+    /// Returns whether an archive has yet to store the last change of the shard's slots.
     pub(crate) fn awaits_archive(&self) -> bool {
         let history = self.replica().history();
-        let mut marks =
-            named_readers(&history).map(|(name, logged)| self.progress_of(name, logged));
+        let mut marks = archives(&history).map(|(name, logged)| self.progress_of(name, logged));
         marks.any(|mark| mark.index < history.last_change())
     }
 
     /// Returns whether this source's mirror has yet to commit the last change of the shard's slots.
     pub(crate) fn awaits_standby(&self) -> bool {
-        let (history, name) = (self.replica().history(), holdfast_standby::READER);
-        let logged = history.readers.get(name);
-        logged.is_some_and(|it| self.progress_of(name, it).index < history.last_change())
+        let history = self.replica().history();
+        let logged = history.readers.get(READER);
+        logged.is_some_and(|it| self.progress_of(READER, it).index < history.last_change())
     }
 
     /// Writes the archives' fields of `INFO durability`. Only the primary knows the exact lag.

@@ -39,7 +39,7 @@ fn refuses(site: &Cluster, node: NodeRef, line: &str, reason: &str) {
 }
 
 fn keys(site: &Cluster, node: NodeRef) -> Option<usize> {
-    site.client(node).ask("DBSIZE").parse().ok()
+    words(&site.client(node).run("DBSIZE")).parse().ok()
 }
 
 fn increment_all(site: &Cluster, expected: &str) {
@@ -85,9 +85,7 @@ fn standby_follows_resharding_and_settles_a_move_when_promoted() {
     west.client(b).ok(&migrate("8001 16383", west.id(c)));
     west.wait("the hand-off", |west| keys(west, b) < before);
     east.wait("the staging", |east| {
-        east.client(c)
-            .ask("CLUSTER GETHELDSLOTS")
-            .contains("8001-16383")
+        words(&east.client(c).run("CLUSTER GETHELDSLOTS")).contains("8001-16383")
     });
     west.kill(c);
     east.kill(c);
