@@ -320,6 +320,15 @@ impl Migrations {
                 .min()
                 .is_some()
         {
+            // A shard exports a slot in one job at a time, so it has ended any other. If that job's
+            // link broke silently, it would block retries until its timeout.
+            for it in self.targets.values_mut() {
+                let overlaps = it.slots().first_common(&slots).is_some();
+                if overlaps && it.job() != job && it.source() == source {
+                    it.on_link_down(now);
+                }
+            }
+            self.collect(now);
             return Err(
                 "Slot is already being imported on the target by a different migration".into(),
             );
@@ -693,6 +702,35 @@ mod tests {
             }
         }
         [source, target].map(|node| node.slots().is_some_and(|slots| slots.owns(7)))
+    }
+
+    #[test]
+    fn a_retry_ends_the_import_that_its_source_has_given_up() {
+        let now = Now {
+            mono_ms: 0,
+            unix_s: 0,
+        };
+        let mut target = Migrations::new(NodeId([2; 20]), Limits::default(), 10);
+        target.on_leadership(ShardSlots::new(ShardId([2; 20])), now);
+        // The job, its source, and the job that is staged afterwards.
+        for (job, source, staged) in [
+            (1, 1, Some(1)),
+            (1, 1, Some(1)),
+            (2, 3, Some(1)),
+            (3, 1, None),
+            (4, 1, Some(4)),
+        ] {
+            let (shard, node) = (ShardId([source; 20]), NodeId([source; 20]));
+            let (slots, epochs) = (SlotRanges::single(7), SlotEpochs::default());
+            let _ = target.establish(JobId([job; 20]), slots, shard, node, epochs, now);
+            while let Some(action) = target.poll_action() {
+                if let Action::Target(_, TargetAction::Propose(record)) = action {
+                    target.on_record(&record, now);
+                }
+            }
+            let found = target.slots().unwrap().stagings().keys().next();
+            assert_eq!(found.map(|it| it.0[0]), staged, "job {job}");
+        }
     }
 
     /// A migration must fail if either side has a stale shard ID for its peer. Otherwise, if the

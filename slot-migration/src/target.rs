@@ -235,6 +235,10 @@ impl TargetJob {
         &self.slots
     }
 
+    pub(crate) fn source(&self) -> ShardId {
+        self.source
+    }
+
     /// Returns the node that opened the link.
     pub fn source_node(&self) -> NodeId {
         self.source_node
