@@ -1,7 +1,7 @@
 //! Makes the shard that owns slot 0 the one that orders changes. One procedure converts a merged
 //! map, moves the role, and replaces a lost or rebuilt shard.
 //!
-//! 1. The primary surveys all nodes, and stops if the next step would fail.
+//! 1. The primary surveys all nodes, and stops if the next step would fail or it no longer leads.
 //! 2. It has the primary of every other shard commit a fence, and then fetches each node's map.
 //! 3. It commits the latest map with the next epoch, unless its own log was fenced meanwhile.
 //!
@@ -204,6 +204,12 @@ impl Replicator {
             .map(|node| self.clone().survey(node));
         let answers = Exchanges::start(2 * EXCHANGE_LIMIT, surveys).all().await;
         self.check_answers(log, &answers)?;
+        // A deposed primary's log also lacks the latest map, but it must not fence its successor.
+        let confirmed = self.commit(Proposal::Barrier).await;
+        let confirmed = confirmed.ok_or("its primary has no quorum")?;
+        if confirmed.order.is_some() {
+            return Ok(confirmed);
+        }
 
         self.executor
             .run(CloseMergedSettings())
