@@ -170,6 +170,14 @@ fn backlen(len: usize) -> ([u8; 5], u8) {
     (back, n as u8)
 }
 
+/// Returns whether `b` starts with the backlen for `len` in the form of older servers, such as Redis
+/// 7.2. They add a leading zero to the largest length that fits into two, three or four bytes.
+#[cold]
+fn is_padded_backlen(b: &[u8], len: usize) -> bool {
+    matches!(len, 16383 | 2097151 | 268435455)
+        && b.starts_with(&[0, 255, 255, 255, 255][..=backlen_size(len)])
+}
+
 pub(super) fn push_backlen(out: &mut Vec<u8>, len: usize) {
     let (back, n) = backlen(len);
     out.extend_from_slice(&back[..usize::from(n)]);
@@ -413,7 +421,11 @@ impl Listpack {
                 bytes => buf[at..end].starts_with(bytes),
             };
             if !is_intact {
-                return Err("listpack entry with wrong backlen");
+                if !is_padded_backlen(&buf[at..end], n) {
+                    return Err("listpack entry with wrong backlen");
+                }
+                canonical = false;
+                at += 1;
             }
             at += usize::from(back_len);
             count += 1;
@@ -422,13 +434,20 @@ impl Listpack {
         if said != UNKNOWN && usize::from(said) != count {
             return Err("listpack element count mismatch");
         }
-        let mut lp = Listpack { buf: buf.into() };
-        lp.set_count(count);
         if !canonical {
             // The writer used non-canonical encodings. Re-encode, because lookups compare encoded
             // bytes.
-            return Ok(lp.iter().collect());
+            let mut rest = &buf[HEADER..end];
+            let elements = std::iter::from_fn(|| {
+                let (elem, n) = decode(rest)?;
+                let padding = usize::from(is_padded_backlen(&rest[n..], n));
+                rest = &rest[n + padding + backlen_size(n)..];
+                Some(elem)
+            });
+            return Ok(elements.collect());
         }
+        let mut lp = Listpack { buf: buf.into() };
+        lp.set_count(count);
         Ok(lp)
     }
 

@@ -204,3 +204,23 @@ fn searches_match_a_plain_scan() {
         assert_eq!(found, expected);
     }
 }
+
+#[test]
+fn both_forms_of_a_boundary_backlen_load() {
+    for (len, padded) in [
+        (16383, &[0u8, 255, 255][..]),
+        (2097151, &[0, 255, 255, 255]),
+    ] {
+        let text = vec![b'x'; len - 5];
+        let lp: Listpack = [Elem::Str(&text), Elem::Int(7)].into_iter().collect();
+        assert_eq!(Listpack::from_bytes(lp.as_bytes().to_vec()).unwrap(), lp);
+        let mut old = [&lp.as_bytes()[..HEADER + len], padded, &[7, 1, END]].concat();
+        let total = old.len() as u32;
+        old[..4].copy_from_slice(&total.to_le_bytes());
+        assert_eq!(Listpack::from_bytes(old.clone()).unwrap(), lp);
+        old[HEADER + len + 1] = 254;
+        assert!(Listpack::from_bytes(old).is_err());
+    }
+    assert!(is_padded_backlen(&[0, 255, 255, 255, 255], 268435455));
+    assert!(!is_padded_backlen(&[0, 255, 255], 16382));
+}
