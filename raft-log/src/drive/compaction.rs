@@ -6,6 +6,7 @@ mod peers;
 mod pressure;
 mod room;
 mod turns;
+mod witness_room;
 mod witnesses;
 
 use std::sync::Arc;
