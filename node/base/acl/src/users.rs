@@ -334,7 +334,7 @@ impl Users {
     }
 
     /// Records identifiers for the past deletions of `name`. [`Users::describe`] passes them on, so
-    /// that a copy of this table can tell a new user of that name from a changed one.
+    /// that a copy of this table can tell a new user of that name from a changed one. 0 means none.
     pub fn set_deletions(&mut self, name: &[u8], deletions: Vec<u64>) {
         if self.deletions.len() > self.names.len() + DELETED_NAMES_MAX {
             self.deletions.retain(|it, _| self.names.contains_key(it));
@@ -499,7 +499,7 @@ impl Users {
         let mut all = Consequences::default();
         for (name, (user, marks)) in read {
             let known = BTreeSet::from_iter(self.deletions.get(&name).into_iter().flatten());
-            if marks.iter().any(|it| !known.contains(it)) {
+            if marks.iter().any(|it| *it != 0 && !known.contains(it)) {
                 all.gone.extend(self.delete(&name));
             }
             let channels = self.find(&name).and_then(|(_, old)| narrowed(old, &user));

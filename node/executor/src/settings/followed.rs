@@ -64,8 +64,17 @@ pub(super) fn note_problem(ex: &mut Executor, why: Option<String>) {
     ex.shared_settings.follow_problem = problem;
 }
 
+/// A user's version is the identifier of its last deletion. Proxies and vouchers use that to tell a
+/// new user from a changed one, so it must be equal at both sites.
 fn values(ex: &Executor) -> Map {
     let mut values = values_of(&ex.core.config, &ex.access.users);
+    for user in ex.access.users.iter() {
+        if let version @ 1.. = ex.access.users.last_deletion(user.name()) {
+            let key = user_key(user.name());
+            let entry = Entry::unversioned(values.value(&key).cloned());
+            values.put(key, Entry { version, ..entry });
+        }
+    }
     let own = node_user(ex).map(user_key);
     values.retain(|key| !is_local(key) && own.as_deref() != Some(key));
     values
@@ -81,7 +90,11 @@ pub fn followed_digest(ex: &Executor) -> Option<u64> {
         let hash = PasswordHash::of(&[key, value].join(&b'\n'));
         u64::from_le_bytes(std::array::from_fn(|i| hash.as_bytes()[i]))
     };
-    let of_user = |user: &User| hash(&user_key(user.name()), &user.describe());
+    let of_user = |user: &User| {
+        let mut key = user_key(user.name());
+        key.extend(ex.access.users.last_deletion(user.name()).to_le_bytes());
+        hash(&key, &user.describe())
+    };
     let (users, cache) = (&ex.access.users, &ex.shared_settings.users_digest);
     let mut sum = match cache.get() {
         Some((version, sum)) if version == ex.access.version() => sum,
@@ -131,7 +144,8 @@ pub(super) fn draft(ex: &mut Executor, text: &str) -> Result<(), String> {
                     after,
                     ..UserChange::default()
                 };
-                take_user(ex, name, change, their_user.as_deref())
+                let deletion = wanted.get(&key).map_or(0, |it| it.version);
+take_user(ex, name, change, deletion, their_user.as_deref())
             }
             _ => take_directive(ex, &key, after),
         };
@@ -148,7 +162,8 @@ pub(super) fn draft(ex: &mut Executor, text: &str) -> Result<(), String> {
 fn take_user(
     ex: &mut Executor,
     name: &[u8],
-    change: UserChange,
+    mut change: UserChange,
+ deletion: u64,
     their_user: Option<&[u8]>,
 ) -> Result<(), String> {
     let rights = |rules: &Option<Vec<u8>>| {
@@ -168,6 +183,16 @@ fn take_user(
         Some(rules) => {
             let replaced = ex.access.users.replace(ex.core.table, name, rules);
             replaced.map_err(|it| String::from_utf8_lossy(&it).into_owned())?;
+            // The table learns of a deletion in the map only when the user is created again.
+            let recorded = drafts::open(ex).map.deletions(name).into_iter().max();
+            let known = ex.access.users.last_deletion(name);
+            if known != deletion || recorded.is_some_and(|it| it != deletion) {
+                drafts::set_user(ex, name, None, &mut Default::default());
+                let before = change.before.take();
+                record_user(ex, name, UserChange { before, ..UserChange::default() });
+                drafts::open(ex).map.adopt_deletion(name, deletion);
+                drafts::set_user(ex, name, Some(rules), &mut Default::default());
+            }
         }
         None => drafts::set_user(ex, name, None, &mut Default::default()),
     }

@@ -7,6 +7,8 @@
 //! value    STAMP THING       only the [merge](super::merged) uses the stamp
 //! commands FLAG              1 if a command made it, rather than a file
 //! ```
+//!
+//! On a standby, the value of a deletion can end with the identifier that it has at the source.
 
 use super::map::{Entry, Map};
 use super::rules::Rules;
@@ -175,7 +177,25 @@ impl Map {
     /// Returns an identifier for each deletion of a user.
     pub(crate) fn deletions(&self, name: &[u8]) -> Vec<u64> {
         let all = self.revocations(name).filter(|it| it.3 == Revoked::User);
-        all.map(|(_, entry, ..)| entry.version).collect()
+        let adopted = |entry: &Entry| -> Option<u64> {
+            str::from_utf8(entry.value.as_ref()?).ok()?.split(' ').nth(2)?.parse().ok()
+        };
+        all.map(|(_, entry, ..)| adopted(entry).unwrap_or(entry.version)).collect()
+    }
+
+    /// Gives a user's recorded deletion another site's identifier, which is 0 if that knows none.
+    pub(super) fn adopt_deletion(&mut self, name: &[u8], mut id: u64) {
+        if let Some(mut order) = self.order() {
+            // This site's later deletions must not repeat the identifier.
+            order.revision = order.revision.max(id);
+            self.set_order(order);
+        }
+        let old = self.clone();
+        for (key, entry, stamp, _) in old.revocations(name).filter(|it| it.3 == Revoked::User) {
+            // The next deletion supersedes only the first.
+            let value = Some(format!("{stamp:016x} user {}", std::mem::take(&mut id)).into());
+            self.0.insert(key.clone(), Arc::new(Entry { value, ..entry.clone() }));
+        }
     }
 
     /// Returns whether the user has ever lost the password with this hash.

@@ -68,6 +68,27 @@ fn a_standby_takes_all_but_the_settings_of_its_site() {
 }
 
 #[test]
+fn both_sites_tell_a_new_user_from_a_changed_one() {
+    let (create, delete) = ("ACL SETUSER shop on >pw", "ACL DELUSER shop");
+    let (mut source, feed) = site("", &[create]);
+    let (mut standby, _) = site("", &[create, delete]);
+    let shop = |site: &Server| {
+        let users = &site.nodes[0].t.ex.access.users;
+        (users.find(b"shop").map(|it| it.0), users.last_deletion(b"shop"))
+    };
+    let rounds = [(&[][..], true), (&[delete, create], true), (&["ACL SETUSER shop +get"], false)];
+    for (commands, is_new) in rounds {
+        let before = shop(&standby).0;
+        for command in commands {
+            commit(&mut source, &feed, command);
+        }
+        assert_eq!(follow(&source, &mut standby), Ok(()));
+        assert_eq!(shop(&standby).0 != before, is_new);
+        assert_eq!(shop(&standby).1, shop(&source).1);
+    }
+}
+
+#[test]
 fn the_source_cannot_restrict_the_nodes_of_its_standby() {
     let (source, _) = site("nodes", &["ACL SETUSER shop", "ACL SETUSER default off"]);
     let (mut standby, _) = site("", &[]);
