@@ -541,6 +541,7 @@ impl Forwarding {
                 (port.scripts, self.primary_shares_scripts) = (Sharing::Behind, false);
             }
             self.ports.insert(link, port);
+            self.review_script_links();
         }
     }
 

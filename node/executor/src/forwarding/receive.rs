@@ -245,6 +245,8 @@ fn on_answers(ex: &mut Executor, link: LinkId, bytes: &[u8]) -> Result<usize, In
                     port.has_preludes = true;
                 }
             }
+            Some(Kind::ScriptEpochs | Kind::FlushScripts)
+                if ex.forwarding.has_foreign_scripts(link) => {}
             Some(Kind::ShareScripts) => ex.forwarding.on_share_scripts(link),
             Some(Kind::Script) => on_script(
                 &ex.core,

@@ -54,6 +54,8 @@ pub(super) enum Sharing {
 pub(super) struct LinkEpochs {
     sent: Option<Epochs>,
     received: Option<Epochs>,
+    /// Whether the link leads to a proxy's inactive site, whose epochs and flushes do not apply.
+    is_foreign: bool,
 }
 
 impl LinkEpochs {
@@ -108,6 +110,32 @@ pub(super) fn put_script(out: &mut Vec<u8>, session: Session, cache: &Cache, sha
 }
 
 impl Forwarding {
+    /// Limits a proxy's sharing to its active site.
+    pub(super) fn review_script_links(&mut self) {
+        let Some(proxy) = self.peers.proxy.as_deref() else {
+            return;
+        };
+        for (to, uplink) in &self.uplinks {
+            let is_foreign = to.is_some_and(|it| proxy.is_inactive_node(&it));
+            if let Some(port) = self.ports.get_mut(&uplink.link)
+                && port.scripts != Sharing::Off
+                && port.script_epochs.is_foreign != is_foreign
+            {
+                port.scripts = Sharing::Behind;
+                port.script_epochs = LinkEpochs {
+                    is_foreign,
+                    ..LinkEpochs::default()
+                };
+            }
+        }
+    }
+
+    pub(super) fn has_foreign_scripts(&self, link: LinkId) -> bool {
+        self.ports
+            .get(&link)
+            .is_some_and(|it| it.script_epochs.is_foreign)
+    }
+
     /// Sends the changes of the cache. Must precede the turn's commands and replies.
     pub(crate) fn share_scripts(&mut self, core: &Core, cache: &mut Cache) {
         let changes = cache.take_changes();
@@ -115,6 +143,7 @@ impl Forwarding {
             match port.scripts {
                 Sharing::Off => {}
                 Sharing::Current if changes.is_empty() => {}
+                _ if port.script_epochs.is_foreign => {}
                 _ if port.backlog() >= port.fitting(LINK_BYTES_MAX) => {
                     port.scripts = Sharing::Behind
                 }
@@ -162,9 +191,11 @@ impl Forwarding {
         let epochs = Epochs { flushed, current };
         if let Some(port) = self.ports.get_mut(&link) {
             port.script_epochs.received = Some(epochs);
+            // A proxy that returns to this site has forgotten its epochs.
+            port.script_epochs.sent.take_if(|_| epochs == Epochs::MOVED);
         }
         // A proxy's user may lack the permission to flush.
-        if !link.is_restricted() && cache.catch_up(epochs) {
+        if !link.is_restricted() && epochs != Epochs::MOVED && cache.catch_up(epochs) {
             // The others will also discard the scripts that only this primary has used since.
             for (link, port) in &mut self.ports {
                 if matches!(link, LinkId::Accepted(_)) && port.scripts == Sharing::Current {

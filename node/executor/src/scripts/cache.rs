@@ -45,6 +45,15 @@ pub(crate) struct Epochs {
     pub current: u64,
 }
 
+impl Epochs {
+    /// Those of a proxy that has moved to another site, until it learns that site's. Its scripts
+    /// count as current there, because the terms of two sites are unrelated.
+    pub const MOVED: Epochs = Epochs {
+        flushed: 0,
+        current: u64::MAX,
+    };
+}
+
 /// A cache change to replicate to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
@@ -155,9 +164,20 @@ impl Cache {
         }
     }
 
+    /// Replaces the epochs, and makes all scripts current.
+    pub fn rebase(&mut self, epochs: Epochs) {
+        self.epochs = epochs;
+        self.scripts
+            .values_mut()
+            .for_each(|it| it.epoch = epochs.current);
+    }
+
     /// Adopts another node's epochs. If this node has missed a flush, removes the scripts that
     /// precede it, and returns `true`.
     pub fn catch_up(&mut self, Epochs { flushed, current }: Epochs) -> bool {
+        if self.epochs == Epochs::MOVED {
+            self.rebase(Epochs { flushed, current });
+        }
         self.epochs.current = self.epochs.current.max(current).max(flushed);
         if flushed <= self.epochs.flushed {
             return false;

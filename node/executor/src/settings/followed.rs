@@ -145,7 +145,7 @@ pub(super) fn draft(ex: &mut Executor, text: &str) -> Result<(), String> {
                     ..UserChange::default()
                 };
                 let deletion = wanted.get(&key).map_or(0, |it| it.version);
-take_user(ex, name, change, deletion, their_user.as_deref())
+                take_user(ex, name, change, deletion, their_user.as_deref())
             }
             _ => take_directive(ex, &key, after),
         };
@@ -163,7 +163,7 @@ fn take_user(
     ex: &mut Executor,
     name: &[u8],
     mut change: UserChange,
- deletion: u64,
+    deletion: u64,
     their_user: Option<&[u8]>,
 ) -> Result<(), String> {
     let rights = |rules: &Option<Vec<u8>>| {
@@ -189,7 +189,14 @@ fn take_user(
             if known != deletion || recorded.is_some_and(|it| it != deletion) {
                 drafts::set_user(ex, name, None, &mut Default::default());
                 let before = change.before.take();
-                record_user(ex, name, UserChange { before, ..UserChange::default() });
+                record_user(
+                    ex,
+                    name,
+                    UserChange {
+                        before,
+                        ..UserChange::default()
+                    },
+                );
                 drafts::open(ex).map.adopt_deletion(name, deletion);
                 drafts::set_user(ex, name, Some(rules), &mut Default::default());
             }

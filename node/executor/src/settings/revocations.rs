@@ -178,9 +178,15 @@ impl Map {
     pub(crate) fn deletions(&self, name: &[u8]) -> Vec<u64> {
         let all = self.revocations(name).filter(|it| it.3 == Revoked::User);
         let adopted = |entry: &Entry| -> Option<u64> {
-            str::from_utf8(entry.value.as_ref()?).ok()?.split(' ').nth(2)?.parse().ok()
+            str::from_utf8(entry.value.as_ref()?)
+                .ok()?
+                .split(' ')
+                .nth(2)?
+                .parse()
+                .ok()
         };
-        all.map(|(_, entry, ..)| adopted(entry).unwrap_or(entry.version)).collect()
+        all.map(|(_, entry, ..)| adopted(entry).unwrap_or(entry.version))
+            .collect()
     }
 
     /// Gives a user's recorded deletion another site's identifier, which is 0 if that knows none.
@@ -194,7 +200,13 @@ impl Map {
         for (key, entry, stamp, _) in old.revocations(name).filter(|it| it.3 == Revoked::User) {
             // The next deletion supersedes only the first.
             let value = Some(format!("{stamp:016x} user {}", std::mem::take(&mut id)).into());
-            self.0.insert(key.clone(), Arc::new(Entry { value, ..entry.clone() }));
+            self.0.insert(
+                key.clone(),
+                Arc::new(Entry {
+                    value,
+                    ..entry.clone()
+                }),
+            );
         }
     }
 

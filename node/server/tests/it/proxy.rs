@@ -277,10 +277,13 @@ fn clients_follow_a_switchover_and_its_reversal() {
         let (is_done, output) = crate::tools::run(&mut command, TIME_LIMIT * 2);
         assert!(is_done, "{output}");
     };
+    west.client(second).ok("SCRIPT FLUSH");
     standby(format!("create --from {from} --to {to}"));
     // The order of the sites does not matter.
     let proxy = Proxy::start(&west, second, &format!("--standby {from}"));
     let (mut listeners, mut watcher) = (Listeners::new(&proxy), proxy.client());
+    let script = "930269f31393d0be681588b6ab08dccee7d6bb67";
+    check(&mut watcher, &[("SCRIPT LOAD return(1)", script)]);
     for site in [to, from] {
         proxy.wait_for("/metrics", "proxy_standby_ok 1");
         watcher.ok("WATCH w");
@@ -295,6 +298,7 @@ fn clients_follow_a_switchover_and_its_reversal() {
                 ("SET w 1", "QUEUED"),
                 ("EXEC", ""),
                 ("EXISTS w", "0"),
+                (&format!("EVALSHA {script} 0"), "1"),
             ],
         );
     }

@@ -332,8 +332,9 @@ impl Forwarding {
                     renames::put(out, core, link.is_restricted());
                 }
                 if port.follows_source && proxies.lead.is_some() {
-                    wire::put_with(out, Type::SiteRole, |out| {
-                        proxies.role.iter().for_each(|it| it.encode(out));
+                    wire::put_with(out, Type::SiteRole, |out| match proxies.role {
+                        Some(role) => role.encode(out),
+                        None => out.push(crate::standby::mirror::has_data(core).into()),
                     });
                 }
                 wire::put_with(out, Type::Lead, |out| {

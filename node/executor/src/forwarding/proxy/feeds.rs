@@ -5,7 +5,7 @@ use super::order::Order;
 use super::owners::{self, Claim};
 use super::renames::{self, Renames, Tables};
 use super::replicas::Replicas;
-use super::sites::{SiteRole, Sites};
+use super::sites::{AMBIGUOUS, SiteRole, Sites};
 use super::users;
 use super::vouchers;
 use super::wire::{self, Decision, Lead, Progress, Type, Wishes};
@@ -237,6 +237,12 @@ impl Proxy {
         self.nodes.values().filter(move |it| it.0.site == site)
     }
 
+    pub fn is_inactive_node(&self, node: &NodeId) -> bool {
+        self.nodes
+            .get(node)
+            .is_some_and(|it| it.0.site != self.sites.active)
+    }
+
     pub fn is_inactive_feed(&self, link: LinkId) -> bool {
         self.sites.has_standby
             && self
@@ -379,6 +385,9 @@ impl Proxy {
             Type::Renames => feed.settings.renames = renames::decode(body)?,
             Type::SiteRole => {
                 let (role, has_started) = (SiteRole::decode(body)?, self.settings.is_some());
+                if role.is_none() {
+                    self.sites.on_unpaired(node.site, body == [1]);
+                }
                 self.has_news |= std::mem::replace(&mut feed.role, role) != role && is_active;
                 self.has_news |=
                     role.is_some_and(|it| self.sites.on_role(node.site, it, has_started));
@@ -594,6 +603,7 @@ impl Proxy {
         let is_mute = |feed: &Feed| feed.asked > 0 && feed.answered == 0;
         let site = self.sites.active;
         let cause = match self.nodes_at(site).find(|(_, feed)| is_mute(feed)) {
+            _ if self.sites.is_ambiguous => AMBIGUOUS,
             _ if self.nodes_at(site).any(|it| it.1.is_standby()) => {
                 "a switchover is unfinished, or only the standby responds"
             }

@@ -17,6 +17,9 @@ use bytes::{Buf, BufMut};
 /// How long a starting proxy waits for the second site, which may have superseded the first.
 const START_MS: u64 = 3000;
 
+pub(super) const AMBIGUOUS: &str = "the sites are not paired, and either may have the current data. \
+    Start the proxy with one site and without --standby, or run 'holdfast standby create'";
+
 /// A primary's report of its shard's pairing.
 ///
 /// ```text
@@ -45,7 +48,7 @@ impl SiteRole {
     }
 
     pub fn decode(mut body: &[u8]) -> Result<Option<SiteRole>, Invalid> {
-        if body.is_empty() {
+        if body.len() <= 1 {
             return Ok(None);
         }
         Ok(Some(SiteRole {
@@ -65,6 +68,8 @@ pub(crate) struct Site {
     pub connects: bool,
     /// The highest role that a primary has reported for the latest pairing.
     role: Option<SiteRole>,
+    /// Whether any of the unpaired primaries that have reported has data.
+    has_unpaired_data: Option<bool>,
 }
 
 /// The site of the proxy's arguments, and that of `--standby`.
@@ -76,6 +81,8 @@ pub(crate) struct Sites {
     /// Whether the active site was promoted by force. It may then lack writes for which the other
     /// site has receipts.
     pub is_forced: bool,
+    /// Whether the initial wait continues because either site could be the right one.
+    pub is_ambiguous: bool,
     /// While set, no site is used yet.
     undecided_until_ms: Option<u64>,
 }
@@ -94,11 +101,32 @@ impl Sites {
         both.is_some_and(|(a, b)| a.id == b.id)
     }
 
-    /// Ends the initial wait once both sites have reported, or the time is up. Returns whether so.
+    pub(super) fn on_unpaired(&mut self, site: usize, has_data: bool) {
+        *self.all[site].has_unpaired_data.get_or_insert(false) |= has_data;
+    }
+
+    /// Ends the initial wait once both sites have reported or the time is up, unless the other site
+    /// may be in use independently, as after `standby remove`. Returns whether so.
     pub(super) fn decide(&mut self, now_ms: u64) -> bool {
         let is_known = self.all.iter().all(|it| it.role.is_some());
-        let is_over = |at_ms: &mut u64| is_known || now_ms >= *at_ms;
-        self.undecided_until_ms.take_if(is_over).is_some()
+        if !self
+            .undecided_until_ms
+            .is_some_and(|at_ms| is_known || now_ms >= at_ms)
+        {
+            return false;
+        }
+        let (own, other) = (&self.all[self.active], &self.all[1 - self.active]);
+        if own.role.is_none() && own.has_unpaired_data.is_none() {
+            return false;
+        }
+        let is_ambiguous = match other.role {
+            Some(role) => role.is_source && !self.are_paired(),
+            None => other.has_unpaired_data.unwrap_or(own.role.is_none()),
+        };
+        if !std::mem::replace(&mut self.is_ambiguous, is_ambiguous) && is_ambiguous {
+            tracing::warn!("Not forwarding commands: {AMBIGUOUS}");
+        }
+        self.undecided_until_ms.take_if(|_| !is_ambiguous).is_some()
     }
 
     /// Records a primary's report. Returns whether the other site has become the active one. A
@@ -150,6 +178,28 @@ pub(crate) fn leave_to_source(ex: &mut Executor, id: ConnId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn does_not_guess_between_independent_sites() {
+        for (is_paired, other_has_data, starts) in [
+            (false, Some(false), true),
+            (false, Some(true), false),
+            (false, None, false),
+            (true, Some(true), false),
+            (true, None, true),
+        ] {
+            let mut sites = Sites::default();
+            sites.add_standby(0);
+            sites.on_unpaired(0, true);
+            sites.all[0].role = is_paired.then_some(SiteRole {
+                id: 1,
+                generation: 1,
+                is_source: true,
+            });
+            sites.all[1].has_unpaired_data = other_has_data;
+            assert_eq!((sites.decide(START_MS), sites.is_used(0)), (starts, starts));
+        }
+    }
 
     #[test]
     fn follows_the_latest_source_of_its_own_pairing() {

@@ -15,6 +15,7 @@ use crate::forwarding::proxy::replicas::Replicas;
 use crate::forwarding::proxy::users;
 use crate::forwarding::proxy::wire::{self, MIRRORED, Type};
 use crate::pubsub::remote::Published;
+use crate::scripts::Epochs;
 use crate::{acl, health};
 use holdfast_acl::UserId;
 use holdfast_config::{NodeMode, Settings};
@@ -63,7 +64,13 @@ pub(crate) fn on_feed_message(
     else {
         return Ok(());
     };
+    let site = proxy.sites.active;
     proxy.on_message(link, of, body)?;
+    if proxy.sites.active != site {
+        ex.scripts.cache.rebase(Epochs::MOVED);
+        ex.forwarding.review_script_links();
+        return Ok(());
+    }
     if proxy.is_inactive_feed(link) {
         // A standby's events repeat those of its source.
         return Ok(());

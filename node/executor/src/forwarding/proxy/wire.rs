@@ -72,7 +72,7 @@ wire_enum! {
         ChangedUsers = 25,
         /// To the node, at the start of every link: the proxy knows both [sites](super::sites).
         FollowsSource = 26,
-        /// To such a proxy, before `Lead`: the primary's role, or nothing if it is not paired.
+        /// To such a proxy, before `Lead`: the primary's role. If unpaired, 1 if it has data, or 0.
         SiteRole = 27,
     }
 }

@@ -74,9 +74,16 @@ fn both_sites_tell_a_new_user_from_a_changed_one() {
     let (mut standby, _) = site("", &[create, delete]);
     let shop = |site: &Server| {
         let users = &site.nodes[0].t.ex.access.users;
-        (users.find(b"shop").map(|it| it.0), users.last_deletion(b"shop"))
+        (
+            users.find(b"shop").map(|it| it.0),
+            users.last_deletion(b"shop"),
+        )
     };
-    let rounds = [(&[][..], true), (&[delete, create], true), (&["ACL SETUSER shop +get"], false)];
+    let rounds = [
+        (&[][..], true),
+        (&[delete, create], true),
+        (&["ACL SETUSER shop +get"], false),
+    ];
     for (commands, is_new) in rounds {
         let before = shop(&standby).0;
         for command in commands {
