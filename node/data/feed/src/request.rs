@@ -15,6 +15,8 @@ pub const FETCH_BYTES: u64 = 1 << 20;
 pub const PIN_MS: u64 = 300_000;
 /// The maximum length of an archive's name.
 const NAME_BYTES_MAX: usize = 64;
+/// The name in a standby's `ACK`. It is not a valid name for an archive.
+pub const STANDBY_READER: &str = ":standby";
 
 /// Where a read starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +141,10 @@ impl Request {
                 id: value(id, "snapshot ID")?,
             },
             [it, archive, position, time] if is(it, "ACK") => Request::Ack {
-                name: name(archive)?,
+                name: match archive == STANDBY_READER.as_bytes() {
+true => STANDBY_READER.into(),
+false => name(archive)?,
+},
                 position: value(position, "position")?,
                 time_ms: value(time, "time")?,
             },
