@@ -245,7 +245,8 @@ fn roll_back(ex: &mut Executor, position: Position, cause: ApplyError) -> Mirror
     {
         group.resign(leadership);
     }
-    ex.append_to_stream(&[b"PING"]);
+    ex.core.fx.propagate_bare(&[b"PING"]);
+    ex.flush_effects();
     ex.core.fx.note_flush_all();
     ex.note_background_writes();
     let (error, until_ms) = match cause {
