@@ -13,6 +13,7 @@ use holdfast_standby::{Report, Request, Terms, Wire};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 
 /// How long the peer may be silent.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,6 +22,8 @@ pub const DATA_TIMEOUT: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: u64 = 4096;
 /// How much is received before the thread's other tasks get to run.
 const STEP_BYTES: usize = 256 << 10;
+/// The first byte of a TLS alert record.
+const TLS_ALERT: u8 = 21;
 const NOT_RESP: Malformed = Malformed("reply: check the port, and whether it uses TLS");
 
 async fn within<T>(
@@ -30,11 +33,17 @@ async fn within<T>(
     let result = tokio::time::timeout(limit, step).await;
     result
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-        .map_err(|error| match error.kind() {
-            // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
-            io::ErrorKind::InvalidData => Failure::Tls(error.to_string()),
-            _ => Failure::Unreachable(error.to_string()),
-        })
+        .map_err(|error| Failure::Unreachable(error.to_string()))
+}
+
+async fn encrypt(tls: &Tls, socket: TcpStream) -> Result<PeerStream, Failure> {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, TimedOut, UnexpectedEof};
+    let result = tokio::time::timeout(TIMEOUT, tls.encrypt(socket)).await;
+    result.unwrap_or_else(|_| Err(TimedOut.into())).map_err(|error| match error.kind() {
+        // A load balancer accepts connections even if the nodes behind it are down.
+        BrokenPipe | ConnectionReset | NotConnected | TimedOut | UnexpectedEof => Failure::Unreachable(format!("TLS handshake: {error}")),
+        _ => Failure::Tls(error.to_string()),
+    })
 }
 
 fn closed() -> Failure {
@@ -57,30 +66,30 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub async fn dial(tls: &Tls, address: &str, is_tls: bool) -> Result<Client, Failure> {
+    /// Connects, sends the `first` commands, and waits for the start of a reply.
+    async fn dial(tls: &Tls, address: &str, is_tls: bool, first: &[u8]) -> Result<Client, Failure> {
         let (host, port) = split(address).ok_or(Malformed("address"))?;
         let socket = within(TIMEOUT, tls.reach(host, port)).await?;
         set_low_latency(&socket);
         reset_on_close(&socket);
-        let stream = match is_tls {
-            true => {
-                within(TIMEOUT, tls.encrypt(socket))
-                    .await
-                    .map_err(|failure| match failure {
-                        Failure::Unreachable(why) => {
-                            Failure::Unreachable(format!("TLS handshake: {why}"))
-                        }
-                        failure => failure,
-                    })?
-            }
+        let mut stream = BufReader::new(match is_tls {
+            true => encrypt(tls, socket).await?,
             false => socket.into(),
+        });
+        let greeting = async {
+            let sent = stream.write_all(first).await.and(stream.flush().await);
+            // An alert explains a failed write.
+            let byte = stream.fill_buf().await?.first().copied();
+            sent.and(byte.ok_or_else(|| io::Error::other("connection closed")))
         };
-        Ok(Client {
-            stream: BufReader::new(stream),
-            timeout: TIMEOUT,
-            reply: Vec::new(),
-            missing: 0,
-        })
+        match within(TIMEOUT, async { Ok(greeting.await) }).await? {
+            // With TLS 1.3, a client certificate is rejected after the handshake, and a reset can
+            // discard the alert.
+            Err(error) if is_tls => Err(Failure::Tls(error.to_string())),
+            Err(error) => Err(Failure::Unreachable(error.to_string())),
+            Ok(TLS_ALERT) => Err(Failure::Tls("the port requires it".into())),
+            Ok(_) => Ok(Client { stream, timeout: TIMEOUT, reply: Vec::new(), missing: 0 }),
+        }
     }
 
     /// Connects as a link, and also returns the node's report.
@@ -89,11 +98,10 @@ impl Client {
         address: &str,
         terms: &Terms,
     ) -> Result<(Client, Report), Failure> {
-        let mut client = Client::dial(tls, address, terms.is_tls).await?;
-        client
-            .send(&Request::Login(terms.key.secret).to_args())
-            .await?;
-        client.send(&Request::Status.to_args()).await?;
+        let mut first = Vec::new();
+        write::command(&mut first, &Request::Login(terms.key.secret).to_args());
+        write::command(&mut first, &Request::Status.to_args());
+        let mut client = Client::dial(tls, address, terms.is_tls, &first).await?;
         client.receive().await.map_err(|failure| match failure {
             Failure::Reply(FeedError::Other(why)) if why.starts_with("WRONGPASS") => {
                 Failure::Rejected(why)
@@ -170,9 +178,9 @@ impl Client {
 
 /// Executes `HOLDFAST STANDBY PROBE`. There is no key yet, so a demand for a login is a success.
 pub(crate) async fn probe(tls: &Tls, address: &str, is_tls: bool) -> Result<(), Failure> {
-    match Client::dial(tls, address, is_tls)
+    match Client::dial(tls, address, is_tls, b"PING\r\n")
         .await?
-        .call(&["PING"])
+        .receive()
         .await
     {
         Err(Failure::Reply(FeedError::Other(why)))

@@ -181,6 +181,7 @@ async fn search(link: &Link) -> Result<(String, Client), Option<Problem>> {
     // Report the most specific failure, preferably of one of the peer's own nodes.
     problems.sort_by_key(|(address, it)| {
         (
+            it.kind != ProblemKind::Tls,
             !members.contains(address),
             it.kind == ProblemKind::Unreachable,
         )

@@ -6,8 +6,8 @@ use super::{Client, Failure, Link, POLL, RETRY, copy, slots};
 use futures_util::future::try_join;
 use holdfast_executor::requests::{BeginMirror, MirrorRecords};
 use holdfast_executor::standby::mirror::{MirrorError, Mirrored, Records};
-use holdfast_feed::{Batch, FeedError, Position, READ_BYTES_MAX, Read, Request, Start};
-use holdfast_standby::ProblemKind;
+use holdfast_feed::{Batch, FeedError, LogInfo, Position, READ_BYTES_MAX, Read, Request, Start};
+use holdfast_standby::{Problem, ProblemKind};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -72,7 +72,9 @@ async fn session(link: &Link, address: &str) -> Result<(), Failure> {
         None => copy::run(link, address, plan.session, plan.request).await?,
     };
     let mut contact = link.leader.subscribe();
-    let (client, _) = link.connect_to(address).await?;
+    let (mut client, _) = link.connect_to(address).await?;
+ client.timeout = DATA_TIMEOUT;
+ let mismatch = compare_modes(link, &mut client).await?;
     let (sender, mut batches) = mpsc::channel(1);
     // What has arrived is applied even if the connection fails.
     let reading = async {
@@ -85,11 +87,20 @@ async fn session(link: &Link, address: &str) -> Result<(), Failure> {
     let applying = async {
         while let Some(batch) = batches.recv().await {
             apply(link, plan.session, batch.into()).await?;
-            link.problem.send_replace(None);
+            link.problem.send_replace(mismatch.clone());
         }
         Ok::<(), Failure>(())
     };
     try_join(reading, applying).await?.0
+}
+
+/// Detects that one site has restarted as a cluster. The mirror still follows, to protect the data.
+async fn compare_modes(link: &Link, client: &mut Client) -> Result<Option<Problem>, Failure> {
+    const TEXT: &str = "Only one site has 'cluster-enabled yes', which prevents a switchover. Run \
+         'holdfast standby remove', convert the other site, and create the standby again";
+    let source = LogInfo::decode(client.call(&Request::Info.words()).await?)?;
+    let is_cluster = link.executor.read(|ex| ex.core.settings.mode.is_cluster());
+    Ok((is_cluster.await? != source.is_cluster).then(|| Problem { kind: ProblemKind::Settings, text: TEXT.into() }))
 }
 
 /// Reads until the end of the log of a node that does not lead.
@@ -106,7 +117,6 @@ async fn read(
         })
         .words()
     };
-    client.timeout = DATA_TIMEOUT;
     client.send(&request(from)).await?;
     while let Ok(permit) = batches.reserve().await {
         let due = Instant::now() + READ_INTERVAL;

@@ -1,5 +1,6 @@
 //! `HOLDFAST STANDBY LOCATE`, with which a link finds its peer through any data node of this site.
 
+use super::report::address;
 use crate::connection::ConnId;
 use crate::core::Core;
 use holdfast_ids::ShardId;
@@ -15,10 +16,7 @@ pub(super) fn locate(core: &mut Core, id: ConnId, shard: ShardId) {
             .filter(move |it| it.0 == shard);
         primaries.filter_map(move |it| routing.endpoint(&it.1))
     });
-    let addresses = nodes.map(|node| match node.place_for(reach) {
-        ("" | "?", port) => format!("{}:{port}", node.ip),
-        (host, port) => format!("{host}:{port}"),
-    });
+    let addresses = nodes.filter_map(|node| address(node, reach));
     let reply = addresses.collect::<Vec<_>>().encode();
     write::bulk(core.out(id), &reply);
 }
