@@ -39,11 +39,15 @@ async fn within<T>(
 async fn encrypt(tls: &Tls, socket: TcpStream) -> Result<PeerStream, Failure> {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, TimedOut, UnexpectedEof};
     let result = tokio::time::timeout(TIMEOUT, tls.encrypt(socket)).await;
-    result.unwrap_or_else(|_| Err(TimedOut.into())).map_err(|error| match error.kind() {
-        // A load balancer accepts connections even if the nodes behind it are down.
-        BrokenPipe | ConnectionReset | NotConnected | TimedOut | UnexpectedEof => Failure::Unreachable(format!("TLS handshake: {error}")),
-        _ => Failure::Tls(error.to_string()),
-    })
+    result
+        .unwrap_or_else(|_| Err(TimedOut.into()))
+        .map_err(|error| match error.kind() {
+            // A load balancer accepts connections even if the nodes behind it are down.
+            BrokenPipe | ConnectionReset | NotConnected | TimedOut | UnexpectedEof => {
+                Failure::Unreachable(format!("TLS handshake: {error}"))
+            }
+            _ => Failure::Tls(error.to_string()),
+        })
 }
 
 fn closed() -> Failure {
@@ -88,7 +92,12 @@ impl Client {
             Err(error) if is_tls => Err(Failure::Tls(error.to_string())),
             Err(error) => Err(Failure::Unreachable(error.to_string())),
             Ok(TLS_ALERT) => Err(Failure::Tls("the port requires it".into())),
-            Ok(_) => Ok(Client { stream, timeout: TIMEOUT, reply: Vec::new(), missing: 0 }),
+            Ok(_) => Ok(Client {
+                stream,
+                timeout: TIMEOUT,
+                reply: Vec::new(),
+                missing: 0,
+            }),
         }
     }
 

@@ -93,7 +93,9 @@ impl Download<'_> {
                 progress = (self.offset, Instant::now());
             }
             match result {
-                Err(Failure::Unreachable(_) | Failure::Tls(_)) if progress.1.elapsed() < RESUME_TIMEOUT => {
+                Err(Failure::Unreachable(_) | Failure::Tls(_))
+                    if progress.1.elapsed() < RESUME_TIMEOUT =>
+                {
                     sleep(4 * RETRY).await
                 }
                 result => result?,

@@ -73,8 +73,8 @@ async fn session(link: &Link, address: &str) -> Result<(), Failure> {
     };
     let mut contact = link.leader.subscribe();
     let (mut client, _) = link.connect_to(address).await?;
- client.timeout = DATA_TIMEOUT;
- let mismatch = compare_modes(link, &mut client).await?;
+    client.timeout = DATA_TIMEOUT;
+    let mismatch = compare_modes(link, &mut client).await?;
     let (sender, mut batches) = mpsc::channel(1);
     // What has arrived is applied even if the connection fails.
     let reading = async {
@@ -100,7 +100,10 @@ async fn compare_modes(link: &Link, client: &mut Client) -> Result<Option<Proble
          'holdfast standby remove', convert the other site, and create the standby again";
     let source = LogInfo::decode(client.call(&Request::Info.words()).await?)?;
     let is_cluster = link.executor.read(|ex| ex.core.settings.mode.is_cluster());
-    Ok((is_cluster.await? != source.is_cluster).then(|| Problem { kind: ProblemKind::Settings, text: TEXT.into() }))
+    Ok((is_cluster.await? != source.is_cluster).then(|| Problem {
+        kind: ProblemKind::Settings,
+        text: TEXT.into(),
+    }))
 }
 
 /// Reads until the end of the log of a node that does not lead.

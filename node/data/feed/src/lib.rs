@@ -20,5 +20,6 @@ pub use position::{Position, Tag};
 pub use record::{Body, Record, SlotChange};
 pub use replies::{Batch, ClockNote, LogInfo, Snapshot};
 pub use request::{
-    BLOCK_MS_MAX, FETCH_BYTES, PIN_MS, READ_BYTES, READ_BYTES_MAX, Read, Request, STANDBY_READER, Start, Which,
+    BLOCK_MS_MAX, FETCH_BYTES, PIN_MS, READ_BYTES, READ_BYTES_MAX, Read, Request, STANDBY_READER,
+    Start, Which,
 };

@@ -142,9 +142,9 @@ impl Request {
             },
             [it, archive, position, time] if is(it, "ACK") => Request::Ack {
                 name: match archive == STANDBY_READER.as_bytes() {
-true => STANDBY_READER.into(),
-false => name(archive)?,
-},
+                    true => STANDBY_READER.into(),
+                    false => name(archive)?,
+                },
                 position: value(position, "position")?,
                 time_ms: value(time, "time")?,
             },

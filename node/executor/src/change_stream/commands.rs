@@ -29,6 +29,9 @@ pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             };
             ex.core.reply_error(id, error);
         }
+        (None, Ok(Request::Snapshot(_))) if ex.core.is_standby_incomplete() => {
+            ex.core.reply_error(id, crate::texts::STANDBY_LOADING);
+        }
         (None, Ok(request)) => {
             ex.log_memory.release_sent();
             let pools = ex.log_memory.archive.clone();

@@ -431,7 +431,7 @@ impl Executor {
         // the periodic `PING` would move.
         replication::replica_cron(self);
         replication::primary_cron(self);
-        self.standby.mirror.end_stale_session(&mut self.core);
+        self.standby.tick(&mut self.core);
         self.expire_cycle();
         self.defrag.tick(&mut self.core);
         self.core.host.reload_tls(&self.core.config, now);

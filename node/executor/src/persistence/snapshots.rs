@@ -64,6 +64,9 @@ fn export_refusal(ex: &Executor) -> Option<String> {
 /// Like [`export_refusal`], for a client's request. It allows no grace period for an
 /// election, because an unreachable majority may already be committing new writes.
 pub(crate) fn backup_refusal(ex: &Executor) -> Option<String> {
+    if ex.core.is_standby_incomplete() {
+        return Some(crate::texts::STANDBY_LOADING.into());
+    }
     export_refusal(ex).or_else(|| {
         let group = ex.core.shard.journal.quorum()?.group()?;
         let limit = BACKUP_SILENCE.max(group.election_timeout() * 2);
@@ -332,7 +335,8 @@ fn abort_uncommitted_snapshots(ex: &mut Executor) {
 pub(crate) fn persistence_cron(ex: &mut Executor) {
     abort_uncommitted_snapshots(ex);
     let lacks_data = ex.replicas.lacks_data(&ex.core);
-    if !ex.upstream.awaits_file() && ex.persist.is_save_due(&ex.core, &ex.aof, lacks_data) {
+    let awaits_data = ex.upstream.awaits_file() || ex.core.is_standby_incomplete();
+    if !awaits_data && ex.persist.is_save_due(&ex.core, &ex.aof, lacks_data) {
         // `begin_background_save` has already recorded any failure.
         let _ = begin_background_save(ex);
     }

@@ -47,9 +47,6 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let f = ex.replicas.handshake(id);
     f.rdb_only |= has_file && argv.len() == 1 && !streams;
     let has_file = has_file && f.rdb_only;
-    if ex.core.is_standby_incomplete() {
-        return ex.core.reply_error(id, crate::texts::STANDBY_LOADING);
-    }
     if ex.core.is_standby() && !has_file {
         return ex
             .core

@@ -323,7 +323,8 @@ pub(crate) fn close_files(ex: &mut Executor, options: ShutdownOptions) -> bool {
             .unwrap_or(has_points && !ex.replicas.lacks_data(&ex.core));
         // Skip the save if memory holds a partially loaded file, or is older than a file just
         // received.
-        if wanted && !ex.persist.is_loading() && !ex.upstream.awaits_file() {
+        let is_partial = ex.persist.is_loading() || ex.core.is_standby_incomplete();
+        if wanted && !is_partial && !ex.upstream.awaits_file() {
             tracing::info!("Saving the final RDB snapshot before exiting.");
             if persistence::save_now(ex).is_err() && !options.force {
                 tracing::warn!("Error trying to save the DB, can't exit.");

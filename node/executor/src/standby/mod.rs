@@ -15,6 +15,7 @@ mod reset;
 
 pub(crate) use changes::advance;
 
+use crate::core::Core;
 use crate::executor::Executor;
 use crate::migration;
 use holdfast_standby::{Pairing, Role};
@@ -38,18 +39,31 @@ pub(crate) struct Standby {
     peer: peer::Peer,
     kept_slots: Option<reset::KeptSlots>,
     leading: watch::Sender<Option<Leading>>,
-    /// The committed role, including a mirror's progress, and when it last changed.
-    role: Option<(Role, u64)>,
+    /// The committed role, including a mirror's progress.
+    role: Option<Role>,
+    /// When `role` last changed, other than by a replay of old entries.
+    changed_ms: Option<u64>,
+    /// Whether this node was an up-to-date follower at the last tick.
+    is_current_follower: bool,
 }
 
 impl Standby {
     /// Returns whether a shard that is not a source has lost contact with its source.
     pub(crate) fn is_stale(&self, now_ms: u64) -> bool {
-        self.role.is_some_and(|(role, since_ms)| match role {
+        self.role.is_some_and(|role| match role {
             Role::Source { .. } => false,
             Role::Fenced { .. } => true,
-            Role::Demoted { .. } | Role::Mirror(_) => now_ms.saturating_sub(since_ms) > STALE_MS,
+            Role::Demoted { .. } | Role::Mirror(_) => self
+                .changed_ms
+                .is_none_or(|it| now_ms.saturating_sub(it) > STALE_MS),
         })
+    }
+
+    pub(crate) fn tick(&mut self, core: &mut Core) {
+        self.mirror.end_stale_session(core);
+        let status = || core.shard.journal.quorum()?.status();
+        self.is_current_follower =
+            self.role.is_some() && !core.leads() && status().is_some_and(|it| it.is_current);
     }
 }
 
@@ -70,12 +84,15 @@ pub(crate) fn update_role(ex: &mut Executor) {
     shard.leadership.set_standby(is_passive);
     let (standby, pairing) = (&mut ex.standby, ex.core.pairing());
     let role = pairing.map(|it| it.role);
-    if role != standby.role.map(|it| it.0) {
+    if role != standby.role {
         let name = |it: Option<Role>| it.map_or("none", |it| it.name());
-        if name(role) != name(standby.role.map(|it| it.0)) {
+        if name(role) != name(standby.role) {
             tracing::info!("The shard's standby role is now '{}'", name(role));
         }
-        standby.role = role.map(|it| (it, ex.core.now.mono_ms()));
+        standby.role = role;
+        if ex.core.leads() || standby.is_current_follower {
+            standby.changed_ms = Some(ex.core.now.mono_ms());
+        }
     } else if role.is_none() {
         return;
     }

@@ -88,7 +88,8 @@ pub(crate) fn report(ex: &Executor, reach: Option<Reach>) -> Result<Report, &'st
         is_finalized: replica.level() >= Level::STANDBY,
         is_replicating: core.role().has_primary() || replica.state().origin.is_some(),
         // Includes the mode, so that no switchover takes place between a server and a cluster.
-settings_digest: crate::settings::followed_digest(ex).map(|it| it ^ u64::from(core.settings.mode.is_cluster())),
+        settings_digest: crate::settings::followed_digest(ex)
+            .map(|it| it ^ u64::from(core.settings.mode.is_cluster())),
         addresses: addresses.collect(),
     })
 }

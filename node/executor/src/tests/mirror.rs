@@ -251,6 +251,19 @@ fn a_record_that_fails_midway_is_rolled_back() {
 }
 
 #[test]
+fn a_restarted_mirror_is_stale_until_it_makes_progress() {
+    let mut shard = Shard::copied();
+    assert_eq!(
+        shard.ask("CONFIG SET replica-serve-stale-data no\n"),
+        "+OK\n"
+    );
+    assert!(shard.ask("GET n\n").starts_with("-MASTERDOWN"));
+    shard.mirror(records(11, &["INCR n"]));
+    shard.commit();
+    assert_eq!(shard.ask("GET n\n"), "$1\n1\n");
+}
+
+#[test]
 fn records_wait_for_slot_records() {
     let mut shard = Shard::copied();
     let assign = SlotRecord::Assign {

@@ -205,7 +205,9 @@ fn a_reset_deletes_data_only_on_request() {
     assert_eq!(site.change(reset(true)), "+OK\n");
     let report = site.report();
     assert!(!report.has_data && !report.is_resetting);
-    assert!(site.run("GET k\n").starts_with("-LOADING"));
+    for line in ["GET k\n", "BGSAVE\n", "SYNC\n", "HOLDFAST LOG SNAPSHOT\n"] {
+        assert!(site.run(line).starts_with("-LOADING"), "{line}");
+    }
 }
 
 #[test]
