@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 const GENERATION_MAX: u64 = 1 << 62;
 /// The longest host name, and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
+/// Each interrupted replacement of the key adds one.
+const ADMITTED_MAX: usize = 16;
 
 /// An action that takes effect only on a pairing with this ID and generation. A repeated or delayed
 /// change is therefore harmless.
@@ -41,6 +43,10 @@ pub enum Action {
     Copy,
     /// Tells a source that its mirror has finished the copy.
     Copied,
+    /// Prepares `Update`: links may log in with the current key or that of `terms`.
+    Admit { terms: Terms },
+    /// Drops all keys but the current one, whose ID must be `kept`.
+    Retire { kept: u64 },
     /// Replaces the terms. The secret stays if the key's ID is unchanged.
     Update {
         terms: Terms,
@@ -86,7 +92,7 @@ pub enum Refusal {
     Stale,
     #[error("TRYAGAIN The standby has not caught up")]
     Behind,
-    #[error("TRYAGAIN Slots are being moved")]
+    #[error("TRYAGAIN Slots are being moved, or are quarantined (see CLUSTER GETHELDSLOTS)")]
     OpenMoves,
     #[error("ERR The standby has not finished its initial copy")]
     NotCopied,
@@ -209,6 +215,7 @@ impl Change {
             peer,
             terms,
             learned: current.map_or(Vec::new(), |it| it.learned.clone()),
+admitted: Vec::new(),
         }))
     }
 
@@ -235,6 +242,15 @@ impl Change {
                 (next.terms, next.peer) = accept(terms, Some(current), context.position.shard)?;
                 require(next.peer == current.peer, Refusal::Invalid)?;
             }
+            (Action::Admit { terms }, _) => {
+                let (terms, _) = accept(terms, Some(current), context.position.shard)?;
+                for key in [current.terms.key, terms.key] {
+                    next.admitted.retain(|it| it.id != key.id);
+                    next.admitted.insert(0, key);
+                }
+                next.admitted.truncate(ADMITTED_MAX);
+            }
+            (Action::Retire { kept }, _) if *kept == current.terms.key.id => next.admitted.clear(),
             (Action::Learn { addresses }, _) => {
                 check_addresses(addresses)?;
                 next.learned.clone_from(addresses);

@@ -144,13 +144,21 @@ pub struct Pairing {
     pub terms: Terms,
     /// Client addresses of the other site that the link has discovered.
     pub learned: Vec<String>,
+    /// The keys that the other site may use while the key is being replaced.
+    pub admitted: Vec<Key>,
 }
 
 impl Pairing {
-    /// Returns a copy without the secret.
+    /// Returns the keys with which a link may log in.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        std::iter::once(&self.terms.key).chain(&self.admitted)
+    }
+
+    /// Returns a copy without the secrets.
     pub fn redacted(&self) -> Pairing {
         let mut pairing = self.clone();
         pairing.terms.key.secret = [0; 32];
+for key in &mut pairing.admitted { key.secret = [0; 32]; }
         pairing
     }
 

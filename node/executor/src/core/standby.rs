@@ -21,10 +21,10 @@ impl Core {
         self.pairing().is_some_and(|it| it.role.is_incomplete())
     }
 
-    /// Returns whether a connection has logged in with the pairing's current key.
+    /// Returns whether a connection has logged in with a key that the pairing accepts.
     pub(crate) fn is_standby_link(&self, id: ConnId) -> bool {
         let key = self.conns.get(id).and_then(|c| c.auth.link_key());
         self.pairing()
-            .is_some_and(|it| Some(it.terms.key.id) == key)
+            .is_some_and(|it| it.keys().any(|it| Some(it.id) == key))
     }
 }

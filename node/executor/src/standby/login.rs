@@ -9,8 +9,8 @@ use crate::core::Core;
 use crate::table::Entry;
 
 pub(super) fn log_in(core: &mut Core, id: ConnId, secret: &[u8; 32]) -> Result<(), &'static str> {
-    let key = replica(core)?.pairing().map(|it| it.terms.key);
-    let key = (key.filter(|it| it.accepts(secret)))
+    let pairing = replica(core)?.pairing();
+    let key = (pairing.and_then(|it| it.keys().copied().find(|it| it.accepts(secret))))
         .ok_or("WRONGPASS This shard is not paired with that key")?;
     core.conns[id].auth.log_in_as_link(key.id);
     Ok(())

@@ -79,7 +79,8 @@ impl Shard {
                 stopped: None,
                 peer: SOURCE,
                 terms: Terms::default(),
-                learned: Vec::new(),
+                admitted: Vec::new(),
+learned: Vec::new(),
             }));
             let state = ShardState {
                 pairing,

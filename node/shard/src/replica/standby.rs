@@ -50,7 +50,7 @@ impl Replica {
             matches!(
                 it.action,
                 Action::Learn { .. }
-                    | Action::Update { .. }
+                    | Action::Admit { .. } | Action::Retire { .. } | Action::Update { .. }
                     | Action::Refuse
                     | Action::Follow { .. }
             )

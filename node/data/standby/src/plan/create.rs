@@ -50,7 +50,8 @@ pub fn create(from: &[Report], to: &[Report], options: &Create) -> Result<Step, 
         return refuse(it.report, UNRELATED);
     }
     let step = send(orphans.map(|it| it.order(Action::Remove)))
-        .or_else(|| send(targets.iter().filter_map(|it| it.react(&sources))));
+        .or_else(|| send(targets.iter().filter_map(|it| it.react(&sources))))
+.or_else(|| send(targets.iter().filter_map(|it| fence_dropped(it, &sources))));
     if let Some(step) = step {
         return Ok(step);
     }
@@ -101,6 +102,17 @@ pub fn create(from: &[Report], to: &[Report], options: &Create) -> Result<Step, 
         } else {
             Step::Wait(Wait::Copy)
         }))
+}
+
+/// Fences a former source's added shard. The promotion has unpaired its incomplete mirror, so no
+/// peer does that.
+fn fence_dropped(target: &Paired<'_>, sources: &[Paired<'_>]) -> Option<Order> {
+    let Role::Source { is_copied: false, since, .. } = target.pairing.role else {
+        return None;
+    };
+    let is_outdated = sources.iter().any(|it| it.pairing.generation > target.pairing.generation);
+    (is_outdated && target.report.slots.is_empty())
+        .then(|| target.order(Action::Fence { fork: Some(since) }))
 }
 
 fn check_sites(from: &[Report], to: &[Report]) -> Result<(), Refused> {
@@ -157,7 +169,9 @@ fn match_shards<'a>(from: &'a [Report], to: &'a [Report]) -> Result<Vec<Pair<'a>
             pairs.push([a, b]);
         }
     }
-    if let Some(report) = from.iter().find(|it| !used.contains(&it.shard)) {
+    // A spare node is a shard without slots.
+    let is_spare = |it: &Report| it.slots.is_empty() && it.pairing.is_none() && !pairs.is_empty();
+    if let Some(report) = from.iter().find(|it| !used.contains(&it.shard) && !is_spare(it)) {
         return refuse(
             report,
             "has no counterpart. Add a shard to the target first",
@@ -224,13 +238,15 @@ fn terms(pairs: &[Pair<'_>], side: Side, options: &Create) -> Terms {
 }
 
 /// Gives all shards the copy's ID and the terms. Sources come first, because `Pair` freezes the
-/// slots that `Reset` names. An added shard is paired before any other lists it.
+/// slots that `Reset` names. An added shard is paired before any other lists it. All shards
+/// admit a new key before a running link uses it.
 fn prepare(
     pairs: &[Pair<'_>],
     [id, generation, copy]: [u64; 3],
     options: &Create,
 ) -> Result<Option<Step>, Refused> {
-    let [mut added, mut renewed, mut resets, mut updates] = [const { Vec::new() }; 4];
+    let [mut added, mut renewed, mut resets, mut admits, mut updates, mut retires] = [const { Vec::new() }; 6];
+let is_related = pairs.iter().any(|[source, _]| source.pairing.is_some());
     for side in [Side::From, Side::To] {
         let terms = terms(pairs, side, options);
         let public = Terms {
@@ -244,7 +260,11 @@ fn prepare(
             let report = if side == Side::From { source } else { target };
             let (terms, current) = (terms.clone(), report.pairing.as_ref());
             let (orders, action) = match (side, current) {
-                (_, Some(it)) if it.copy == copy && it.terms == public => continue,
+                (_, Some(it)) if it.copy == copy && it.terms == public => {
+ if it.admitted.is_empty() { continue; }
+ (&mut retires, Action::Retire { kept: terms.key.id })
+}
+(_, Some(it)) if it.copy == copy && it.keys().all(|it| it.id != terms.key.id) => (&mut admits, Action::Admit { terms }),
                 (_, Some(it)) if it.copy == copy => (&mut updates, Action::Update { terms }),
                 (Side::From, _) if source.has_open_moves => {
                     return Ok(Some(Step::Wait(Wait::Moves)));
@@ -267,7 +287,7 @@ fn prepare(
                 ),
                 (Side::To, _) => {
                     let replace =
-                        options.replace || (current.is_some() && source.pairing.is_some());
+                        options.replace || (current.is_some() && is_related);
                     if target.has_data && !replace {
                         return refuse(
                             target,
@@ -299,5 +319,5 @@ fn prepare(
             });
         }
     }
-    Ok([added, renewed, resets, updates].into_iter().find_map(send))
+    Ok([added, renewed, resets, admits, updates, retires].into_iter().find_map(send))
 }

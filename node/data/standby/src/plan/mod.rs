@@ -9,7 +9,7 @@ mod switchover;
 
 pub use create::{Create, create};
 pub use forced::{promote, remove};
-pub use switchover::{cancel, switchover};
+pub use switchover::{cancel, revoke, switchover};
 
 use crate::{Action, Change, Pairing, Report};
 use holdfast_ids::ShardId;
@@ -45,7 +45,7 @@ pub enum Wait {
     Finalization,
     #[error("the shards report different generations")]
     Reports,
-    #[error("slots are being moved")]
+    #[error("slots are being moved, or are quarantined (see CLUSTER GETHELDSLOTS)")]
     Moves,
     #[error("the standby is being emptied")]
     Reset,

@@ -18,9 +18,23 @@ pub fn switchover(from: &[Report], to: &[Report]) -> Result<Step, Refused> {
     plan(from, to, Some(Side::From))
 }
 
-/// Cancels a switchover in either direction, or completes it if it is decided.
+/// Cancels a switchover in either direction, or completes it if it is decided. A `Demote` that is
+/// still in transit can take effect later, which [`revoke`] prevents.
 pub fn cancel(from: &[Report], to: &[Report]) -> Result<Step, Refused> {
     plan(from, to, None)
+}
+
+/// Like [`cancel`], but also ends `generation`, so that none of its changes can take effect later.
+pub fn revoke(from: &[Report], to: &[Report], generation: u64) -> Result<Step, Refused> {
+    let step = cancel(from, to)?;
+    if step != Step::Done {
+        return Ok(step);
+    }
+    // No source is demoted before the copy is complete.
+    let mirror = pairs(from, to)?[0].into_iter().filter(|it| {
+        it.pairing.role.position().is_some() && it.pairing.generation <= generation
+    });
+    Ok(send(mirror.map(|it| it.order(Action::Refuse))).unwrap_or(Step::Done))
 }
 
 fn plan(from: &[Report], to: &[Report], yielding: Option<Side>) -> Result<Step, Refused> {

@@ -36,15 +36,15 @@ fn an_unsuitable_target_is_refused_before_any_change() {
 
 #[test]
 fn shards_are_added_and_removed_without_a_new_copy() {
-    for steps in 0..10 {
+    for steps in 0..20 {
         let mut sites = Sites::paired();
         sites.0[0].push(Shard::new(1, &[]));
         sites.0[1].push(Shard::new(2, &[]));
         sites.run_for(steps, 1, create(2, false)).unwrap();
-        sites
-            .clone()
-            .run(1, |_, to| plan::promote(&[], to))
-            .unwrap();
+        let mut promoted = sites.clone();
+        promoted.run(1, |_, to| plan::promote(&[], to)).unwrap();
+        promoted.run(0, create(3, false)).unwrap();
+        assert!(promoted.is_led_by(1));
         sites.run(1, create(3, false)).unwrap();
         sites.run(1, plan::switchover).unwrap();
         assert!(sites.is_led_by(1));
@@ -128,7 +128,7 @@ fn encodings_are_stable_and_truncation_is_detected() {
         &[0],
         &[10; 20],
         &terms,
-        &[0; 4],
+        &[0; 8],
     ]
     .concat();
     assert_eq!(pairing.encode(), bytes);
@@ -136,4 +136,46 @@ fn encodings_are_stable_and_truncation_is_detected() {
     let request = Request::Hello(Box::new(shard.report()));
     let args = request.to_args();
     assert!(Request::parse(&[&args[2], &args[3]]).unwrap() == request);
+}
+
+#[test]
+fn links_can_log_in_while_the_key_is_replaced() {
+    for (first, second) in (0..16).flat_map(|a| (0..20).map(move |b| (a, b))) {
+        let mut sites = Sites::paired();
+        sites.0[0].push(Shard::new(1, &[]));
+        sites.0[1].push(Shard::new(2, &[]));
+        sites.run_for(first, 1, create(2, false)).unwrap();
+        sites.run_for(second, 1, create(3, false)).unwrap();
+        let old = sites.0.iter().flat_map(|it| &it[..2]).flat_map(|it| &it.pairing);
+        for own in old.clone() {
+            assert!(old.clone().all(|it| it.keys().any(|key| *key == own.terms.key)));
+            assert!(own.redacted().keys().all(|it| it.secret == [0; 32]));
+        }
+        sites.run(1, create(4, false)).unwrap();
+        let mut pairings = sites.0.iter().flatten().flat_map(|it| &it.pairing);
+        assert!(sites.is_led_by(0) && pairings.all(|it| it.admitted.is_empty()));
+    }
+}
+
+#[test]
+fn a_revoked_demotion_has_no_effect_whenever_it_arrives() {
+    for steps in 0..6 {
+        let mut sites = Sites::paired();
+        let demote = sites.0[0][1].pairing.as_ref().unwrap().change(Action::Demote);
+        let revoke = |from: &[Report], to: &[Report]| plan::revoke(from, to, demote.generation);
+        let is_done = sites.run_for(steps, 1, revoke).unwrap();
+        assert!(sites.0[0][1].apply(&demote).is_err() || !is_done);
+        sites.run(1, revoke).unwrap();
+        assert!(sites.is_led_by(0));
+    }
+}
+
+#[test]
+fn a_spare_node_needs_no_counterpart() {
+    let mut sites = Sites::unpaired();
+    sites.0[0].push(Shard::new(1, &[]));
+    sites.run(1, create(1, false)).unwrap();
+    sites.run(1, plan::switchover).unwrap();
+    assert_eq!(sites.0[0].pop().unwrap().pairing, None);
+    assert!(sites.is_led_by(1));
 }

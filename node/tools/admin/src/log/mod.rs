@@ -9,6 +9,8 @@ mod skipped;
 mod sources;
 mod undo;
 
+pub(crate) use search::written_keys;
+
 pub(crate) use search::SPREAD_MS_MAX;
 
 use crate::common::archive;

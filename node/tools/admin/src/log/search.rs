@@ -358,7 +358,7 @@ fn is_version_change(argv: &[&[u8]]) -> bool {
     definition_in(argv).is_some_and(|it| holdfast_search::is_version_record(&it))
 }
 
-fn written_keys(effect: Effect<'_>) -> Vec<&[u8]> {
+pub(crate) fn written_keys(effect: Effect<'_>) -> Vec<&[u8]> {
     let mut keys = Vec::new();
     if let Some(spec) = effect.spec() {
         // This fails only after the last key, if optional ones are absent.

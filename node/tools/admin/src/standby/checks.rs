@@ -23,6 +23,12 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
     if from.cluster.is_server() != to.cluster.is_server() {
         return Err(format!("only one of {source} and {standby} is a cluster"));
     }
+    let in_use = from.cluster.shards.iter().filter(|it| {
+        from.cluster.is_in_use(it) && it.id.parse().is_ok_and(|id| from.shard(id).is_ok())
+    });
+    if in_use.count() > to.shards.len() {
+        return Err(format!("a shard of {source} has no counterpart. Add a shard to the target first"));
+    }
     let levels = from.cluster.reports().map(|it| it.format_level);
     let level = levels.fold(FORMAT_LEVEL_MIN, u32::max);
     for site in [from, to] {

@@ -62,6 +62,12 @@ pub fn run(options: &Options) -> Result<(), String> {
         |from, to| plan::create(from, to, &create).map(|it| await_settings(it, from, to)),
         before,
     )?;
+    for shard in &driver.from.shards {
+        if driver.from.role(shard.id).is_none() {
+            let node = &shard.nodes[0];
+            driver.screen.line(&format!("{node} has no counterpart, so it cannot receive slots."));
+        }
+    }
     driver.screen.line(&format!(
         "{} is the standby of {}.",
         driver.to.name, driver.from.name
@@ -105,7 +111,7 @@ fn approve(
     options: &Options,
 ) -> Result<bool, String> {
     let Some((side, terms)) = orders.iter().find_map(|it| match &it.change.action {
-        Action::Pair { terms, .. } | Action::Reset { terms, .. } | Action::Update { terms } => {
+        Action::Pair { terms, .. } | Action::Reset { terms, .. } | Action::Admit { terms } | Action::Update { terms } => {
             Some((it.side, terms))
         }
         _ => None,

@@ -10,13 +10,14 @@ mod unshipped;
 use crate::common::age::ago;
 use crate::common::command_line::execute;
 use crate::common::driver::{unchanged, with_advice};
+use crate::common::observer::LOGIN_REMEDY;
 use crate::common::screen::Signals;
 use driver::Driver;
 use holdfast_archive::format_time;
 use holdfast_standby::plan::{self, Order, Side, Step};
 use holdfast_standby::{Pairing, Progress, Report, Role};
 use options::Options;
-use site::{Site, short};
+use site::{Site, retry, short};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
@@ -27,6 +28,7 @@ pub use options::command;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long a site that may be lost has for electing its leaders.
 const ELECTION_TIME: Duration = Duration::from_secs(3);
+const NEEDS_TLS: &str = "it uses TLS. Pass --from and --from-tls";
 
 /// Runs the command with the arguments that follow `standby`.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -59,27 +61,26 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// Finds the site that `pairing` refers to, and gets its reports.
 fn other_site(options: &Options, pairing: &Pairing, timeout: Duration) -> Result<Site, String> {
+    let peers = |site: &Site| {
+        let pairs = pairing.terms.pairs.iter();
+        pairs.filter(|it| site.shard(it.1).is_ok()).count()
+    };
     let site = match &options.from {
         Some(from) => Site::at(from, Some(&options.to))?,
         None => {
             let mut login = options.to.target.clone();
             login.tls.take_if(|_| !pairing.terms.is_tls);
             if pairing.terms.is_tls && login.tls.is_none() {
-                return Err("it uses TLS. Pass --from and --from-tls".into());
+                return Err(NEEDS_TLS.into());
             }
             Site::find(
                 &[&pairing.terms.seeds[..], &pairing.learned].concat(),
-                &[login],
+                &[login], peers,
             )?
         }
     };
     let site = site.with_reports(timeout)?;
-    let is_peer = pairing
-        .terms
-        .pairs
-        .iter()
-        .any(|it| site.shard(it.1).is_ok());
-    match is_peer && site.pairings().all(|it| it.id == pairing.id) {
+match peers(&site) > 0 && site.pairings().all(|it| it.id == pairing.id) {
         true => Ok(site),
         false => Err(format!(
             "{} is not paired with {}",
@@ -88,8 +89,16 @@ fn other_site(options: &Options, pairing: &Pairing, timeout: Duration) -> Result
     }
 }
 
+/// Returns whether an error of [`other_site`] is due to the command's options, not to an outage.
+fn is_denied(error: &str) -> bool {
+    [LOGIN_REMEDY, NEEDS_TLS, "NOPERM"].iter().any(|it| error.contains(it))
+}
+
 fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> {
     let from = other_site(options, pairing, options.timeout).map_err(|error| {
+        if is_denied(&error) {
+            return format!("cannot log in to the other site: {error}");
+        }
         let advice = "Name it with --from. If it is lost, see 'holdfast standby promote'";
         with_advice(&format!("the other site is unavailable: {error}"), advice)
     })?;
@@ -102,6 +111,8 @@ fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), Stri
             .line(&format!("Writes will pause, and move from {old} to {new}."));
         options.confirm(&mut driver.screen)?;
         switch(&mut driver)?;
+    } else if !revoke(&mut driver, pairing.generation)? {
+        return Err(format!("another switchover has made {old} the source"));
     }
     driver
         .screen
@@ -113,11 +124,13 @@ fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), Stri
 fn switch(driver: &mut Driver) -> Result<(), String> {
     let signals = Signals::new().map_err(|error| format!("cannot handle signals: {error}"))?;
     let (mut began, limit) = (None, PAUSE_MAX.min(driver.timeout));
-    let mut needs_cancel = false;
+    let mut generation = None;
     let watch = |driver: &mut Driver, orders: &[Order]| {
         let is_paused = driver.from.pairings().any(|it| !it.role.is_source());
         began = (is_paused || !orders.is_empty()).then(|| began.unwrap_or_else(Instant::now));
-        needs_cancel |= began.is_some();
+        if began.is_some() {
+ generation = driver.from.pairings().map(|it| it.generation).min();
+}
         signals.hold(began.is_some());
         match began {
             _ if signals.have_come() => Err("interrupted".into()),
@@ -128,21 +141,27 @@ fn switch(driver: &mut Driver) -> Result<(), String> {
     let Err(error) = driver.run(plan::switchover, watch) else {
         return Ok(());
     };
-    if !needs_cancel {
+    let Some(generation) = generation else {
         return Err(unchanged(error));
-    }
+    };
     signals.hold(false);
-    if let Err(cause) = driver.run(plan::cancel, |_, _| Ok(())) {
-        return Err(format!(
-            "the switchover is unfinished: {cause}. Both sites may reject writes until you run this \
-             command again. If one is lost, run 'holdfast standby promote' for the other"
-        ));
-    }
-    match driver.to.pairings().all(|it| it.role.is_source()) {
+    match revoke(driver, generation)? {
         true => Ok(()),
         false => Err(with_advice(
             &error,
             &format!("{} remains the source", driver.from.name),
+        )),
+    }
+}
+
+/// Settles any switchover of `generation`, even one whose first change is still in transit. Returns
+/// whether the target is the source.
+fn revoke(driver: &mut Driver, generation: u64) -> Result<bool, String> {
+    match driver.run(|from, to| plan::revoke(from, to, generation), |_, _| Ok(())) {
+        Ok(()) => Ok(driver.to.pairings().all(|it| it.role.is_source())),
+        Err(cause) => Err(format!(
+            "the switchover is unfinished: {cause}. Both sites may reject writes until you run this \
+             command again. If one is lost, run 'holdfast standby promote' for the other"
         )),
     }
 }
@@ -187,7 +206,7 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
     if !has_yielded {
         driver.screen.line("Keep clients away from the other site, which may accept writes until it reaches this one.");
     }
-    if !has_yielded || driver.from.pairings().any(|it| !it.role.is_mirror()) {
+    if !has_yielded || plan::cancel(&driver.from.reports, &driver.to.reports) != Ok(Step::Done) {
         driver.screen.line(&format!("To make the other site the standby: holdfast standby create --from {name} --to HOST:PORT"));
     }
     Ok(())
@@ -206,7 +225,7 @@ fn describe(role: Role) -> String {
             let age = ago(Some(ms / 1000), SystemTime::now());
             format!("has all writes up to {} ({age})", format_time(ms))
         }
-        Role::Mirror(_) => "has an incomplete copy".into(),
+        Role::Mirror(_) => "has no slots or copy yet. 'holdfast standby create' must pair it again".into(),
         Role::Source { .. } | Role::Fenced { .. } => {
             "does not follow the other site, and lacks its later writes".into()
         }
@@ -215,10 +234,14 @@ fn describe(role: Role) -> String {
 
 fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> {
     let mut driver = options.driver(Site::default(), to);
+    let is_forced = options.matches.get_flag("force");
     let mut names = driver.to.name.clone();
     match other_site(options, pairing, ELECTION_TIME) {
         Ok(other) => (names, driver.from) = (format!("{names} and {}", other.name), other),
-        Err(error) if options.from.is_some() => return Err(unchanged(error)),
+        Err(error) if !is_forced && (options.from.is_some() || is_denied(&error)) => {
+ let error = format!("cannot use the other site: {error}");
+ return Err(unchanged(with_advice(&error, "To change only this site, use --force")));
+}
         Err(error) => {
             let warning = format!("Warning: the other site is unavailable: {error}");
             driver.screen.line(&with_advice(
@@ -227,8 +250,10 @@ fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> 
             ));
         }
     }
-    for site in [&driver.from, &driver.to] {
-        if site.pairings().any(|it| it.role.is_incomplete()) {
+    let sites = [&driver.from, &driver.to];
+    let incomplete = sites.map(|site| site.pairings().any(|it| it.role.is_incomplete()));
+    for (site, is_incomplete) in sites.into_iter().zip(incomplete) {
+        if is_incomplete {
             driver.screen.line(&format!(
                 "Warning: {} has only a part of the data.",
                 site.name
@@ -243,5 +268,13 @@ fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> 
     driver
         .screen
         .line(&format!("Ended the relationship at {names}."));
+    for (mut site, is_incomplete) in [driver.from, driver.to].into_iter().zip(incomplete) {
+        if is_incomplete && !site.cluster.is_server() {
+            retry(options.timeout, || site.assign_missing_slots()).map_err(|error| {
+                let error = format!("cannot assign the missing slots of {}: {error}", site.name);
+                with_advice(&error, "Use CLUSTER ADDSLOTSRANGE")
+            })?;
+        }
+    }
     Ok(())
 }

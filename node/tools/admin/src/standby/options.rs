@@ -69,6 +69,7 @@ pub fn command() -> Command {
                 .args(source()),
             action("remove", "End the relationship", REMOVE)
                 .args(NODE.args("Any node of either site"))
+.arg(flag("force", "Proceed even if the other site rejects the login"))
                 .args(source()),
         ])
 }

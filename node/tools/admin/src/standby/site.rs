@@ -3,9 +3,10 @@
 use crate::common::observer::{Observer, connect, explain_silence};
 use crate::common::peer::Server;
 use holdfast_client::{Address, ClientError, Connection, Target};
-use holdfast_ids::ShardId;
+use holdfast_ids::{ShardId, SlotSet};
 use holdfast_planner::Cluster;
 use holdfast_planner::cluster::short_id;
+use holdfast_standby::plan::Wait;
 use holdfast_standby::{Change, Pairing, Report, Request, Role, Wire};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -51,6 +52,17 @@ pub fn in_parallel<T: Send, R: Send>(
     })
 }
 
+/// Repeats `attempt` until it succeeds, lacks a permission, or has failed for `timeout`.
+pub fn retry(timeout: Duration, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Err(error) if began.elapsed() < timeout && !error.contains("NOPERM") => thread::sleep(RETRY_DELAY),
+            result => return result,
+        }
+    }
+}
+
 impl Site {
     /// Finds the deployment of `server`, which may have taken the passwords of `other`.
     pub fn at(server: &Server, other: Option<&Server>) -> Result<Site, String> {
@@ -59,18 +71,22 @@ impl Site {
             tls: server.target.tls.clone(),
             ..it.target.clone()
         }));
-        Site::find(&[server.place.to_string()], &logins)
+        Site::find(&[server.place.to_string()], &logins, |_| 1)
     }
 
-    /// Finds the deployment of the first seed that answers.
-    pub fn find(seeds: &[String], logins: &[Target]) -> Result<Site, String> {
+    /// Finds the deployment with the highest `score`. A seed may have left its deployment.
+    pub fn find(seeds: &[String], logins: &[Target], score: impl Fn(&Site) -> usize) -> Result<Site, String> {
         let mut error = None;
         for login in logins {
             let cluster = Observer::new(login.clone()).observe(seeds);
-            if let Some(seed) = seeds.iter().find(|it| cluster.find_running(it).is_ok()) {
-                return Site::new(seed, cluster, logins);
-            }
             let denied = seeds.iter().find(|it| cluster.is_denied(it));
+            let running = seeds.iter().filter(|it| cluster.find_running(it).is_ok());
+            let sites = running.map(|it| Site::new(it, &cluster, logins));
+            let rank = |it: &Result<Site, String>| it.as_ref().map_or(0, &score);
+            let best = sites.rev().max_by_key(rank);
+            if let Some(site) = best.filter(|it| denied.is_none() || rank(it) > 0) {
+                return Ok(Site { cluster, ..site? });
+            }
             error = error.or(denied
                 .or(seeds.first())
                 .map(|it| explain_silence(&cluster, it)));
@@ -81,7 +97,7 @@ impl Site {
         Err(error.unwrap_or_else(|| "no address is known".into()))
     }
 
-    fn new(seed: &str, cluster: Cluster, logins: &[Target]) -> Result<Site, String> {
+    fn new(seed: &str, cluster: &Cluster, logins: &[Target]) -> Result<Site, String> {
         let linked = cluster.component(cluster.find_running(seed)?.0.id());
         // An empty node forms a shard of its own until it joins another.
         let has_spares = cluster.shards.iter().any(|it| it.members().count() > 1);
@@ -108,9 +124,7 @@ impl Site {
         }
         Ok(Site {
             name: seed.into(),
-            cluster,
-            shards,
-            reports: Vec::new(),
+shards, ..Site::default()
         })
     }
 
@@ -123,15 +137,27 @@ impl Site {
 
     /// Waits until all leaders answer.
     pub fn with_reports(mut self, timeout: Duration) -> Result<Site, String> {
-        let began = Instant::now();
-        loop {
-            match self.refresh() {
-                Err(error) if began.elapsed() < timeout && !error.contains("NOPERM") => {
-                    thread::sleep(RETRY_DELAY)
-                }
-                result => return result.map(|()| self),
-            }
+retry(timeout, || self.refresh())?;
+Ok(self)
+}
+
+    /// Assigns the slots that a reset has released and no copy has assigned again.
+    pub fn assign_missing_slots(&mut self) -> Result<(), String> {
+        self.refresh()?;
+        let mut missing = SlotSet::full();
+        self.reports.iter().for_each(|it| missing.remove_all(&it.slots));
+        let smallest = self.reports.iter().min_by_key(|it| it.slots.len());
+        let Some(smallest) = smallest.filter(|_| !missing.is_empty()) else {
+            return Ok(());
+        };
+        if self.reports.iter().any(|it| it.has_open_moves) {
+            return Err(Wait::Moves.to_string());
         }
+        let mut words = vec!["CLUSTER".to_owned(), "ADDSLOTSRANGE".to_owned()];
+        words.extend(missing.ranges().flat_map(|(a, b)| [a.to_string(), b.to_string()]));
+        let shard = self.shard(smallest.shard)?;
+        let reply = shard.connect(&shard.nodes[0])?.0.query(&words);
+        reply.map(drop).map_err(|error| error.to_string())
     }
 
     pub fn pairings(&self) -> impl Iterator<Item = &Pairing> {

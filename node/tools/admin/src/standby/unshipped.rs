@@ -5,6 +5,11 @@ use crate::common::age::now_ms;
 use crate::common::log_client::{LogClient, LogError};
 use holdfast_feed::{Body, FeedError, Position, Read, Request, Start, Which};
 use holdfast_rdb::Checksum;
+use crate::log::written_keys;
+use holdfast_engine::key_slot;
+use holdfast_ids::SlotSet;
+use holdfast_replay::each_effect;
+use holdfast_resp::write;
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
@@ -14,7 +19,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
 
-const SELECT: &[u8] = b"*2\r\n$6\r\nSELECT\r\n";
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -59,14 +63,11 @@ fn copy_log(client: &mut LogClient, mut position: Position, file: &File) -> Outc
             }
             batch => batch?,
         };
+        let mut hidden = batch.slots.hidden();
         for record in &batch.records {
-            if let Body::Effects(effects) = &record.body {
-                // Each record starts in database 0.
-                if !effects.is_empty() && !effects.starts_with(SELECT) {
-                    out.write_all(SELECT)?;
-                    out.write_all(b"$1\r\n0\r\n")?;
-                }
-                out.write_all(effects)?;
+            match &record.body {
+                Body::Effects(effects) => out.write_all(&visible_writes(effects, &hidden)?)?,
+                Body::Slots(change) => hidden = change.state.hidden(),
             }
         }
         if !batch.has_more {
@@ -75,6 +76,22 @@ fn copy_log(client: &mut LogClient, mut position: Position, file: &File) -> Outc
         }
         position = batch.next;
     }
+}
+
+/// Returns a record's commands without the imports of slot moves, which repeat older writes.
+fn visible_writes(effects: &[u8], hidden: &SlotSet) -> Outcome<Vec<u8>> {
+    let (mut out, mut db, mut has_writes) = (Vec::new(), None, false);
+    each_effect(effects, |effect| {
+        if written_keys(effect).first().is_none_or(|key| !hidden.contains(key_slot(key))) {
+            if db.replace(effect.db) != Some(effect.db) {
+                write::command(&mut out, &["SELECT", effect.db.to_string().as_str()]);
+            }
+            out.extend_from_slice(effect.bytes);
+            has_writes |= !effect.is("multi") && !effect.is("exec");
+        }
+        Ok(())
+    })?;
+    Ok(if has_writes { out } else { Vec::new() })
 }
 
 fn copy_snapshot(client: &mut LogClient, index: u64, mut file: &File) -> Outcome<()> {
@@ -105,5 +122,30 @@ fn copy_snapshot(client: &mut LogClient, index: u64, mut file: &File) -> Outcome
     match checksum.value() == 0 || stored == [0; 8] {
         true => Ok(()),
         false => Err("its snapshot is damaged".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resp(commands: &str) -> Vec<u8> {
+        let mut out = Vec::new();
+        for command in commands.split_terminator(';') {
+            write::command(&mut out, &Vec::from_iter(command.split(' ')));
+        }
+        out
+    }
+
+    #[test]
+    fn imports_are_omitted_and_databases_are_kept() {
+        let mut hidden = SlotSet::new();
+        hidden.insert(key_slot(b"h"));
+        for (effects, expected) in [
+            ("MULTI;SET h 1;EXEC", ""),
+            ("DEL a;SELECT 2;SET h 1;DEL b", "SELECT 0;DEL a;SELECT 2;DEL b"),
+        ] {
+            assert_eq!(visible_writes(&resp(effects), &hidden).unwrap(), resp(expected));
+        }
     }
 }
