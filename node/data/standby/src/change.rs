@@ -44,9 +44,13 @@ pub enum Action {
     /// Tells a source that its mirror has finished the copy.
     Copied,
     /// Prepares `Update`: links may log in with the current key or that of `terms`.
-    Admit { terms: Terms },
+    Admit {
+        terms: Terms,
+    },
     /// Drops all keys but the current one, whose ID must be `kept`.
-    Retire { kept: u64 },
+    Retire {
+        kept: u64,
+    },
     /// Replaces the terms. The secret stays if the key's ID is unchanged.
     Update {
         terms: Terms,
@@ -215,7 +219,7 @@ impl Change {
             peer,
             terms,
             learned: current.map_or(Vec::new(), |it| it.learned.clone()),
-admitted: Vec::new(),
+            admitted: Vec::new(),
         }))
     }
 

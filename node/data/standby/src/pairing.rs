@@ -158,7 +158,9 @@ impl Pairing {
     pub fn redacted(&self) -> Pairing {
         let mut pairing = self.clone();
         pairing.terms.key.secret = [0; 32];
-for key in &mut pairing.admitted { key.secret = [0; 32]; }
+        for key in &mut pairing.admitted {
+            key.secret = [0; 32];
+        }
         pairing
     }
 

@@ -80,7 +80,7 @@ impl Shard {
                 peer: SOURCE,
                 terms: Terms::default(),
                 admitted: Vec::new(),
-learned: Vec::new(),
+                learned: Vec::new(),
             }));
             let state = ShardState {
                 pairing,

@@ -50,7 +50,9 @@ impl Replica {
             matches!(
                 it.action,
                 Action::Learn { .. }
-                    | Action::Admit { .. } | Action::Retire { .. } | Action::Update { .. }
+                    | Action::Admit { .. }
+                    | Action::Retire { .. }
+                    | Action::Update { .. }
                     | Action::Refuse
                     | Action::Follow { .. }
             )

@@ -51,7 +51,7 @@ pub fn create(from: &[Report], to: &[Report], options: &Create) -> Result<Step, 
     }
     let step = send(orphans.map(|it| it.order(Action::Remove)))
         .or_else(|| send(targets.iter().filter_map(|it| it.react(&sources))))
-.or_else(|| send(targets.iter().filter_map(|it| fence_dropped(it, &sources))));
+        .or_else(|| send(targets.iter().filter_map(|it| fence_dropped(it, &sources))));
     if let Some(step) = step {
         return Ok(step);
     }
@@ -107,10 +107,17 @@ pub fn create(from: &[Report], to: &[Report], options: &Create) -> Result<Step, 
 /// Fences a former source's added shard. The promotion has unpaired its incomplete mirror, so no
 /// peer does that.
 fn fence_dropped(target: &Paired<'_>, sources: &[Paired<'_>]) -> Option<Order> {
-    let Role::Source { is_copied: false, since, .. } = target.pairing.role else {
+    let Role::Source {
+        is_copied: false,
+        since,
+        ..
+    } = target.pairing.role
+    else {
         return None;
     };
-    let is_outdated = sources.iter().any(|it| it.pairing.generation > target.pairing.generation);
+    let is_outdated = sources
+        .iter()
+        .any(|it| it.pairing.generation > target.pairing.generation);
     (is_outdated && target.report.slots.is_empty())
         .then(|| target.order(Action::Fence { fork: Some(since) }))
 }
@@ -171,7 +178,10 @@ fn match_shards<'a>(from: &'a [Report], to: &'a [Report]) -> Result<Vec<Pair<'a>
     }
     // A spare node is a shard without slots.
     let is_spare = |it: &Report| it.slots.is_empty() && it.pairing.is_none() && !pairs.is_empty();
-    if let Some(report) = from.iter().find(|it| !used.contains(&it.shard) && !is_spare(it)) {
+    if let Some(report) = from
+        .iter()
+        .find(|it| !used.contains(&it.shard) && !is_spare(it))
+    {
         return refuse(
             report,
             "has no counterpart. Add a shard to the target first",
@@ -245,8 +255,15 @@ fn prepare(
     [id, generation, copy]: [u64; 3],
     options: &Create,
 ) -> Result<Option<Step>, Refused> {
-    let [mut added, mut renewed, mut resets, mut admits, mut updates, mut retires] = [const { Vec::new() }; 6];
-let is_related = pairs.iter().any(|[source, _]| source.pairing.is_some());
+    let [
+        mut added,
+        mut renewed,
+        mut resets,
+        mut admits,
+        mut updates,
+        mut retires,
+    ] = [const { Vec::new() }; 6];
+    let is_related = pairs.iter().any(|[source, _]| source.pairing.is_some());
     for side in [Side::From, Side::To] {
         let terms = terms(pairs, side, options);
         let public = Terms {
@@ -261,10 +278,14 @@ let is_related = pairs.iter().any(|[source, _]| source.pairing.is_some());
             let (terms, current) = (terms.clone(), report.pairing.as_ref());
             let (orders, action) = match (side, current) {
                 (_, Some(it)) if it.copy == copy && it.terms == public => {
- if it.admitted.is_empty() { continue; }
- (&mut retires, Action::Retire { kept: terms.key.id })
-}
-(_, Some(it)) if it.copy == copy && it.keys().all(|it| it.id != terms.key.id) => (&mut admits, Action::Admit { terms }),
+                    if it.admitted.is_empty() {
+                        continue;
+                    }
+                    (&mut retires, Action::Retire { kept: terms.key.id })
+                }
+                (_, Some(it)) if it.copy == copy && it.keys().all(|it| it.id != terms.key.id) => {
+                    (&mut admits, Action::Admit { terms })
+                }
                 (_, Some(it)) if it.copy == copy => (&mut updates, Action::Update { terms }),
                 (Side::From, _) if source.has_open_moves => {
                     return Ok(Some(Step::Wait(Wait::Moves)));
@@ -286,8 +307,7 @@ let is_related = pairs.iter().any(|[source, _]| source.pairing.is_some());
                     },
                 ),
                 (Side::To, _) => {
-                    let replace =
-                        options.replace || (current.is_some() && is_related);
+                    let replace = options.replace || (current.is_some() && is_related);
                     if target.has_data && !replace {
                         return refuse(
                             target,
@@ -319,5 +339,7 @@ let is_related = pairs.iter().any(|[source, _]| source.pairing.is_some());
             });
         }
     }
-    Ok([added, renewed, resets, admits, updates, retires].into_iter().find_map(send))
+    Ok([added, renewed, resets, admits, updates, retires]
+        .into_iter()
+        .find_map(send))
 }

@@ -31,9 +31,9 @@ pub fn revoke(from: &[Report], to: &[Report], generation: u64) -> Result<Step, R
         return Ok(step);
     }
     // No source is demoted before the copy is complete.
-    let mirror = pairs(from, to)?[0].into_iter().filter(|it| {
-        it.pairing.role.position().is_some() && it.pairing.generation <= generation
-    });
+    let mirror = pairs(from, to)?[0]
+        .into_iter()
+        .filter(|it| it.pairing.role.position().is_some() && it.pairing.generation <= generation);
     Ok(send(mirror.map(|it| it.order(Action::Refuse))).unwrap_or(Step::Done))
 }
 

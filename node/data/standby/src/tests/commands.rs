@@ -146,9 +146,16 @@ fn links_can_log_in_while_the_key_is_replaced() {
         sites.0[1].push(Shard::new(2, &[]));
         sites.run_for(first, 1, create(2, false)).unwrap();
         sites.run_for(second, 1, create(3, false)).unwrap();
-        let old = sites.0.iter().flat_map(|it| &it[..2]).flat_map(|it| &it.pairing);
+        let old = sites
+            .0
+            .iter()
+            .flat_map(|it| &it[..2])
+            .flat_map(|it| &it.pairing);
         for own in old.clone() {
-            assert!(old.clone().all(|it| it.keys().any(|key| *key == own.terms.key)));
+            assert!(
+                old.clone()
+                    .all(|it| it.keys().any(|key| *key == own.terms.key))
+            );
             assert!(own.redacted().keys().all(|it| it.secret == [0; 32]));
         }
         sites.run(1, create(4, false)).unwrap();
@@ -161,7 +168,11 @@ fn links_can_log_in_while_the_key_is_replaced() {
 fn a_revoked_demotion_has_no_effect_whenever_it_arrives() {
     for steps in 0..6 {
         let mut sites = Sites::paired();
-        let demote = sites.0[0][1].pairing.as_ref().unwrap().change(Action::Demote);
+        let demote = sites.0[0][1]
+            .pairing
+            .as_ref()
+            .unwrap()
+            .change(Action::Demote);
         let revoke = |from: &[Report], to: &[Report]| plan::revoke(from, to, demote.generation);
         let is_done = sites.run_for(steps, 1, revoke).unwrap();
         assert!(sites.0[0][1].apply(&demote).is_err() || !is_done);

@@ -3,7 +3,7 @@
 use super::site::{Shard, Site, in_parallel};
 use crate::common::command_line::parse_place;
 use crate::common::memory::Memory;
-use holdfast_planner::cluster::Node;
+use holdfast_planner::cluster::{Node, short_id};
 use holdfast_standby::Request;
 use std::time::Duration;
 
@@ -23,11 +23,19 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
     if from.cluster.is_server() != to.cluster.is_server() {
         return Err(format!("only one of {source} and {standby} is a cluster"));
     }
-    let in_use = from.cluster.shards.iter().filter(|it| {
+    let mut in_use = from.cluster.shards.iter().filter(|it| {
         from.cluster.is_in_use(it) && it.id.parse().is_ok_and(|id| from.shard(id).is_ok())
     });
-    if in_use.count() > to.shards.len() {
-        return Err(format!("a shard of {source} has no counterpart. Add a shard to the target first"));
+    if in_use.clone().count() > to.shards.len() {
+        return Err(format!(
+            "a shard of {source} has no counterpart. Add a shard to the target first"
+        ));
+    }
+    if let Some(shard) = in_use.find(|it| it.log.held_keys > 0 && it.log.migrations.is_empty()) {
+        return Err(format!(
+            "shard {} holds keys of slots that it does not serve. See \"Held keys\" in docs/recovery.md",
+            short_id(&shard.id)
+        ));
     }
     let levels = from.cluster.reports().map(|it| it.format_level);
     let level = levels.fold(FORMAT_LEVEL_MIN, u32::max);

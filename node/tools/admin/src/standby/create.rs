@@ -65,7 +65,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     for shard in &driver.from.shards {
         if driver.from.role(shard.id).is_none() {
             let node = &shard.nodes[0];
-            driver.screen.line(&format!("{node} has no counterpart, so it cannot receive slots."));
+            driver.screen.line(&format!(
+                "{node} has no counterpart, so it cannot receive slots."
+            ));
         }
     }
     driver.screen.line(&format!(
@@ -111,9 +113,10 @@ fn approve(
     options: &Options,
 ) -> Result<bool, String> {
     let Some((side, terms)) = orders.iter().find_map(|it| match &it.change.action {
-        Action::Pair { terms, .. } | Action::Reset { terms, .. } | Action::Admit { terms } | Action::Update { terms } => {
-            Some((it.side, terms))
-        }
+        Action::Pair { terms, .. }
+        | Action::Reset { terms, .. }
+        | Action::Admit { terms }
+        | Action::Update { terms } => Some((it.side, terms)),
         _ => None,
     }) else {
         return Ok(false);

@@ -75,12 +75,13 @@ fn other_site(options: &Options, pairing: &Pairing, timeout: Duration) -> Result
             }
             Site::find(
                 &[&pairing.terms.seeds[..], &pairing.learned].concat(),
-                &[login], peers,
+                &[login],
+                peers,
             )?
         }
     };
     let site = site.with_reports(timeout)?;
-match peers(&site) > 0 && site.pairings().all(|it| it.id == pairing.id) {
+    match peers(&site) > 0 && site.pairings().all(|it| it.id == pairing.id) {
         true => Ok(site),
         false => Err(format!(
             "{} is not paired with {}",
@@ -91,7 +92,9 @@ match peers(&site) > 0 && site.pairings().all(|it| it.id == pairing.id) {
 
 /// Returns whether an error of [`other_site`] is due to the command's options, not to an outage.
 fn is_denied(error: &str) -> bool {
-    [LOGIN_REMEDY, NEEDS_TLS, "NOPERM"].iter().any(|it| error.contains(it))
+    [LOGIN_REMEDY, NEEDS_TLS, "NOPERM"]
+        .iter()
+        .any(|it| error.contains(it))
 }
 
 fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> {
@@ -129,8 +132,8 @@ fn switch(driver: &mut Driver) -> Result<(), String> {
         let is_paused = driver.from.pairings().any(|it| !it.role.is_source());
         began = (is_paused || !orders.is_empty()).then(|| began.unwrap_or_else(Instant::now));
         if began.is_some() {
- generation = driver.from.pairings().map(|it| it.generation).min();
-}
+            generation = driver.from.pairings().map(|it| it.generation).min();
+        }
         signals.hold(began.is_some());
         match began {
             _ if signals.have_come() => Err("interrupted".into()),
@@ -225,7 +228,9 @@ fn describe(role: Role) -> String {
             let age = ago(Some(ms / 1000), SystemTime::now());
             format!("has all writes up to {} ({age})", format_time(ms))
         }
-        Role::Mirror(_) => "has no slots or copy yet. 'holdfast standby create' must pair it again".into(),
+        Role::Mirror(_) => {
+            "has no slots or copy yet. 'holdfast standby create' must pair it again".into()
+        }
         Role::Source { .. } | Role::Fenced { .. } => {
             "does not follow the other site, and lacks its later writes".into()
         }
@@ -239,9 +244,12 @@ fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> 
     match other_site(options, pairing, ELECTION_TIME) {
         Ok(other) => (names, driver.from) = (format!("{names} and {}", other.name), other),
         Err(error) if !is_forced && (options.from.is_some() || is_denied(&error)) => {
- let error = format!("cannot use the other site: {error}");
- return Err(unchanged(with_advice(&error, "To change only this site, use --force")));
-}
+            let error = format!("cannot use the other site: {error}");
+            return Err(unchanged(with_advice(
+                &error,
+                "To change only this site, use --force",
+            )));
+        }
         Err(error) => {
             let warning = format!("Warning: the other site is unavailable: {error}");
             driver.screen.line(&with_advice(

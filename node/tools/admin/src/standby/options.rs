@@ -69,7 +69,10 @@ pub fn command() -> Command {
                 .args(source()),
             action("remove", "End the relationship", REMOVE)
                 .args(NODE.args("Any node of either site"))
-.arg(flag("force", "Proceed even if the other site rejects the login"))
+                .arg(flag(
+                    "force",
+                    "Proceed even if the other site rejects the login",
+                ))
                 .args(source()),
         ])
 }

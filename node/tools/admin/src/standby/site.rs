@@ -53,11 +53,16 @@ pub fn in_parallel<T: Send, R: Send>(
 }
 
 /// Repeats `attempt` until it succeeds, lacks a permission, or has failed for `timeout`.
-pub fn retry(timeout: Duration, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
+pub fn retry(
+    timeout: Duration,
+    mut attempt: impl FnMut() -> Result<(), String>,
+) -> Result<(), String> {
     let began = Instant::now();
     loop {
         match attempt() {
-            Err(error) if began.elapsed() < timeout && !error.contains("NOPERM") => thread::sleep(RETRY_DELAY),
+            Err(error) if began.elapsed() < timeout && !error.contains("NOPERM") => {
+                thread::sleep(RETRY_DELAY)
+            }
             result => return result,
         }
     }
@@ -75,7 +80,11 @@ impl Site {
     }
 
     /// Finds the deployment with the highest `score`. A seed may have left its deployment.
-    pub fn find(seeds: &[String], logins: &[Target], score: impl Fn(&Site) -> usize) -> Result<Site, String> {
+    pub fn find(
+        seeds: &[String],
+        logins: &[Target],
+        score: impl Fn(&Site) -> usize,
+    ) -> Result<Site, String> {
         let mut error = None;
         for login in logins {
             let cluster = Observer::new(login.clone()).observe(seeds);
@@ -124,7 +133,8 @@ impl Site {
         }
         Ok(Site {
             name: seed.into(),
-shards, ..Site::default()
+            shards,
+            ..Site::default()
         })
     }
 
@@ -137,15 +147,17 @@ shards, ..Site::default()
 
     /// Waits until all leaders answer.
     pub fn with_reports(mut self, timeout: Duration) -> Result<Site, String> {
-retry(timeout, || self.refresh())?;
-Ok(self)
-}
+        retry(timeout, || self.refresh())?;
+        Ok(self)
+    }
 
     /// Assigns the slots that a reset has released and no copy has assigned again.
     pub fn assign_missing_slots(&mut self) -> Result<(), String> {
         self.refresh()?;
         let mut missing = SlotSet::full();
-        self.reports.iter().for_each(|it| missing.remove_all(&it.slots));
+        self.reports
+            .iter()
+            .for_each(|it| missing.remove_all(&it.slots));
         let smallest = self.reports.iter().min_by_key(|it| it.slots.len());
         let Some(smallest) = smallest.filter(|_| !missing.is_empty()) else {
             return Ok(());
@@ -154,7 +166,11 @@ Ok(self)
             return Err(Wait::Moves.to_string());
         }
         let mut words = vec!["CLUSTER".to_owned(), "ADDSLOTSRANGE".to_owned()];
-        words.extend(missing.ranges().flat_map(|(a, b)| [a.to_string(), b.to_string()]));
+        words.extend(
+            missing
+                .ranges()
+                .flat_map(|(a, b)| [a.to_string(), b.to_string()]),
+        );
         let shard = self.shard(smallest.shard)?;
         let reply = shard.connect(&shard.nodes[0])?.0.query(&words);
         reply.map(drop).map_err(|error| error.to_string())
