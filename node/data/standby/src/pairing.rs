@@ -5,7 +5,7 @@ use holdfast_ids::ShardId;
 use std::fmt;
 
 /// The reserved name under which a mirror is registered as a reader of its source's log.
-pub const READER: &str = "holdfast-standby";
+pub const READER: &str = holdfast_feed::STANDBY_READER;
 /// The limit for seeds, and for learned addresses.
 pub const ADDRESSES_MAX: usize = 64;
 

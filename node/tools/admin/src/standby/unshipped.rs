@@ -4,7 +4,7 @@ use super::site::{Shard, short};
 use crate::common::age::now_ms;
 use crate::common::log_client::{LogClient, LogError};
 use crate::log::written_keys;
-use holdfast_engine::key_slot;
+use holdfast_engine::{KEYS_EFFECT, key_slot};
 use holdfast_feed::{Body, FeedError, Position, Read, Request, Start, Which};
 use holdfast_ids::SlotSet;
 use holdfast_rdb::Checksum;
@@ -82,9 +82,10 @@ fn copy_log(client: &mut LogClient, mut position: Position, file: &File) -> Outc
 fn visible_writes(effects: &[u8], hidden: &SlotSet) -> Outcome<Vec<u8>> {
     let (mut out, mut db, mut has_writes) = (Vec::new(), None, false);
     each_effect(effects, |effect| {
-        if written_keys(effect)
-            .first()
-            .is_none_or(|key| !hidden.contains(key_slot(key)))
+        if !effect.is(KEYS_EFFECT)
+            && written_keys(effect)
+                .first()
+                .is_none_or(|key| !hidden.contains(key_slot(key)))
         {
             if db.replace(effect.db) != Some(effect.db) {
                 write::command(&mut out, &["SELECT", effect.db.to_string().as_str()]);
@@ -145,7 +146,7 @@ mod tests {
         let mut hidden = SlotSet::new();
         hidden.insert(key_slot(b"h"));
         for (effects, expected) in [
-            ("MULTI;SET h 1;EXEC", ""),
+            ("MULTI;SET h 1;EXEC;LOADKEYS chunk", ""),
             (
                 "DEL a;SELECT 2;SET h 1;DEL b",
                 "SELECT 0;DEL a;SELECT 2;DEL b",
