@@ -26,6 +26,7 @@ Usage: cargo sim [OPTION]...
                      server: a durable server, with clients that are not cluster-aware (one in seven)
                      shapes: the planner founds a cluster and takes it through random shapes (two in 21)
                      forwarding: clients of a proxy and of surviving nodes must not notice faults (one in 17)
+                     standby: two sites, with switchovers and a forced promotion (one in 35)
   --tiering on|off   whether the nodes move values to disk (default: in one seed in three)
   --shards N         instead, form one cluster of N shards (at least 2) that then loses a zone
   --jobs N           seeds to run in parallel (default: the number of CPUs)
@@ -108,6 +109,8 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("lost_session", Subject::Forwarding),
     ("recovered_for_neighbour", Subject::Forwarding),
     ("missing_fence", Subject::Forwarding),
+    ("demoted_keeps_writing", Subject::Standby),
+    ("mirror_skips_record", Subject::Standby),
 ];
 
 /// Injecting one of these bugs turns tiering on by default.
@@ -175,6 +178,7 @@ fn subject(text: &str) -> Option<Subject> {
         "server" => Some(Subject::Server),
         "shapes" => Some(Subject::Shapes),
         "forwarding" => Some(Subject::Forwarding),
+        "standby" => Some(Subject::Standby),
         _ => None,
     }
 }
@@ -288,7 +292,12 @@ pub fn main() -> ExitCode {
     }
     let mut runs: Vec<Run> = seeds.into_iter().map(run_of).collect();
     // Start the long runs first, so that no core is idle at the end.
-    runs.sort_by_key(|run| !matches!(run.subject, Subject::Members | Subject::Shapes));
+    runs.sort_by_key(|run| {
+        !matches!(
+            run.subject,
+            Subject::Members | Subject::Shapes | Subject::Standby
+        )
+    });
     many(runs.into_iter(), &options)
 }
 
@@ -302,6 +311,7 @@ fn name_of(subject: Subject) -> &'static str {
         Subject::Server => "server",
         Subject::Shapes => "shapes",
         Subject::Forwarding => "forwarding",
+        Subject::Standby => "standby",
     }
 }
 
@@ -323,6 +333,9 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
     }
     if options.plan {
         print!("{plan}");
+        if subject == Subject::Standby {
+            print!("{}", plan.second_site());
+        }
     }
     std::thread::spawn(move || {
         let why = watchdog::wait_until_stuck();

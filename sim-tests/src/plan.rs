@@ -11,6 +11,7 @@ mod forwarding;
 mod rot;
 mod settings;
 mod slowness;
+mod standby;
 mod stress;
 #[cfg(test)]
 mod tests;
@@ -48,6 +49,8 @@ pub enum Subject {
     Shapes,
     /// A durable server or cluster with a proxy, whose clients must not notice faults.
     Forwarding,
+    /// Two durable servers or clusters, of which one is the standby of the other.
+    Standby,
 }
 
 /// How long no other fault is injected before a data node goes down in the disk loss scenario, in
@@ -63,6 +66,8 @@ pub const SLOW_SYNC_US: (u64, u64) = (200_000, 400_000);
 pub struct Plan {
     pub seed: u64,
     pub subject: Subject,
+    /// 1 for the second deployment of [`Subject::Standby`], and otherwise 0.
+    pub site: u8,
     /// Duration of the faults and workload in µs, after which all faults are healed.
     pub chaos_us: u64,
     /// Number of shards (1 for [`Subject::Log`], [`Subject::Following`] and [`Subject::Server`]).
@@ -158,7 +163,7 @@ impl Plan {
             | Subject::Server
             | Subject::Following
             | Subject::Shapes => Rng::new(self.seed).derive("readers", 0).chance(0.5),
-            Subject::Log | Subject::Plain | Subject::Forwarding => false,
+            Subject::Log | Subject::Plain | Subject::Forwarding | Subject::Standby => false,
         }
     }
 
@@ -174,7 +179,8 @@ impl Plan {
             | Subject::Plain
             | Subject::Following
             | Subject::Shapes
-            | Subject::Forwarding => false,
+            | Subject::Forwarding
+            | Subject::Standby => false,
         }
     }
 
@@ -203,7 +209,7 @@ impl Plan {
             Subject::Server => (1, true, 2),
             Subject::Node | Subject::Members => (2, true, 2),
             Subject::Shapes => (4, true, 2),
-            Subject::Forwarding => *rng.pick(&forwarding::LAYOUTS),
+            Subject::Forwarding | Subject::Standby => *rng.pick(&forwarding::LAYOUTS),
             // An election needs at least three primaries.
             Subject::Plain => (3, false, 3),
         };
@@ -215,12 +221,13 @@ impl Plan {
             Subject::Members => rng.range(25, 60) * 1_000_000,
             Subject::Plain => rng.range(10, 25) * 1_000_000,
             Subject::Following => rng.range(15, 25) * 1_000_000,
-            Subject::Server => rng.range(10, 20) * 1_000_000,
+            Subject::Server | Subject::Standby => rng.range(10, 20) * 1_000_000,
             Subject::Shapes => rng.range(25, 45) * 1_000_000,
         };
         let mut plan = Plan {
             seed,
             subject,
+            site: 0,
             chaos_us,
             shards,
             witness,
@@ -256,6 +263,7 @@ impl Plan {
         match subject {
             Subject::Plain => plan.draw_plain(&mut faults),
             Subject::Forwarding => return plan.with_single_faults(&mut faults),
+            Subject::Standby => return plan.with_site_faults(&mut faults),
             _ => plan.draw_faults(&mut faults),
         }
         plan.draw_upgrade(&mut root.derive("versions", 0));
@@ -400,7 +408,7 @@ impl Plan {
             Subject::Log => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15],
             Subject::Following => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 13, 14, 15],
             Subject::Server => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15, 18],
-            Subject::Shapes => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 14, 15],
+            Subject::Shapes | Subject::Standby => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 14, 15],
             _ => &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
         };
         let drawn = kinds.iter().filter(|_| rng.chance(0.45));
@@ -426,7 +434,9 @@ impl Plan {
             known.push(0);
         }
         let gap_us = match self.changes.is_empty() {
-            true if self.subject == Subject::Shapes => rng.range(1_500, 6_000) * 1000,
+            true if matches!(self.subject, Subject::Shapes | Subject::Standby) => {
+                rng.range(1_500, 6_000) * 1000
+            }
             true => rng.range(200, 1_500) * 1000,
             // Membership changes need fault-free periods, or the first one would never complete.
             false => rng.range(1_500, 15_000) * 1000,
@@ -441,7 +451,7 @@ impl Plan {
         // A membership change may already destroy one disk. Losing a second would lose a majority.
         let losses = match self.subject {
             Subject::Log if self.witness => 0.8,
-            Subject::Shapes => 0.0,
+            Subject::Shapes | Subject::Standby => 0.0,
             _ => 0.25,
         };
         if self.changes.is_empty() && rng.chance(losses) {

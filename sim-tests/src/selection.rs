@@ -17,6 +17,8 @@ pub fn subject_of(seed: u64) -> Subject {
         Subject::Following
     } else if seed % 10 == 6 {
         Subject::Forwarding
+    } else if seed % 20 == 8 {
+        Subject::Standby
     } else if seed % 4 == 1 {
         Subject::Server
     } else if seed % 4 == 3 {
@@ -54,9 +56,9 @@ mod tests {
 
     #[test]
     fn twenty_seeds_cover_every_subject() {
-        use Subject::{Following, Forwarding, Log, Members, Node, Plain, Server, Shapes};
+        use Subject::{Following, Forwarding, Log, Members, Node, Plain, Server, Shapes, Standby};
         for subject in [
-            Log, Node, Members, Plain, Following, Server, Shapes, Forwarding,
+            Log, Node, Members, Plain, Following, Server, Shapes, Forwarding, Standby,
         ] {
             assert!(
                 (1..=20).map(subject_of).any(|s| s == subject),

@@ -10,7 +10,10 @@ pub(super) const LAYOUTS: [(usize, bool, usize); 4] =
 impl Plan {
     /// Returns whether the nodes form a durable server instead of a cluster.
     pub fn is_server(&self) -> bool {
-        matches!(self.subject, Subject::Server | Subject::Forwarding) && self.shards == 1
+        matches!(
+            self.subject,
+            Subject::Server | Subject::Forwarding | Subject::Standby
+        ) && self.shards == 1
     }
 
     /// Returns the proxy's machine, if there is a proxy.

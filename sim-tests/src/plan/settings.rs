@@ -55,7 +55,11 @@ impl Plan {
             // The operator would leave the evictable keys behind.
             Subject::Plain if self.moves_by_hand => 0.0,
             Subject::Members | Subject::Plain => 0.2,
-            Subject::Log | Subject::Following | Subject::Shapes | Subject::Forwarding => 0.0,
+            Subject::Log
+            | Subject::Following
+            | Subject::Shapes
+            | Subject::Forwarding
+            | Subject::Standby => 0.0,
         };
         let policies = [
             "volatile-lru",

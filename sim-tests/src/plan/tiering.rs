@@ -20,7 +20,7 @@ impl Plan {
         let mut rng = Rng::new(self.seed).derive("tiering", 1);
         let interval_ms = match self.subject {
             // These runs are long, or have many nodes.
-            Subject::Members | Subject::Shapes | Subject::Plain => 400,
+            Subject::Members | Subject::Shapes | Subject::Plain | Subject::Standby => 400,
             // The memory limit should cause most spills.
             _ if self.eviction.is_some() => 400,
             _ => *rng.pick(&[50, 150, 400]),

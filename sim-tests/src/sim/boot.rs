@@ -234,7 +234,7 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
     let is_server = plan.is_server();
     let durability_timeout = plan.stress.durability_timeout_ms.to_string();
     let sentinel_port = if is_server { SENTINEL_PORT } else { 0 }.to_string();
-    let places = (1..=plan.nodes()).map(|n| format!("10.0.0.{n}:{PORT}"));
+    let places = (0..plan.nodes()).map(|n| format!("{}:{PORT}", plan.ip(n)));
     let places: Vec<String> = places.filter(|_| is_server).collect();
     [
         ("port", "7000"),
@@ -454,7 +454,7 @@ fn may_end(plan: &Plan) -> bool {
     };
     let keeps_running = matches!(
         plan.subject,
-        Subject::Node | Subject::Server | Subject::Shapes | Subject::Forwarding
+        Subject::Node | Subject::Server | Subject::Shapes | Subject::Forwarding | Subject::Standby
     );
     !keeps_running || plan.faults.iter().any(fails)
 }

@@ -34,6 +34,7 @@ mod search;
 mod server_subject;
 mod shapes;
 mod stalls;
+mod standby;
 pub mod steps;
 mod strikes;
 mod tiering;

@@ -27,9 +27,8 @@ use std::time::{Duration, Instant};
 /// Number of objects, each in its own slot.
 pub const OBJECTS: u32 = 12;
 
-/// Executes the plan.
-pub async fn run(plan: Plan, record: Recorder) {
-    let root = Rng::new(plan.seed);
+/// Starts the plan's machines.
+pub(super) fn start(plan: Plan, record: Recorder) -> (World, Watch) {
     let booting = plan.clone();
     let log = record.clone();
     let since = Instant::now();
@@ -53,6 +52,13 @@ pub async fn run(plan: Plan, record: Recorder) {
         })
     });
     spawn(world.clone().supervise());
+    (world, watch)
+}
+
+/// Executes the plan.
+pub async fn run(plan: Plan, record: Recorder) {
+    let root = Rng::new(plan.seed);
+    let (world, watch) = start(plan, record);
     let shared = (world.clone(), watch.clone(), root);
     apart(move || {
         let (world, watch, root) = shared.clone();

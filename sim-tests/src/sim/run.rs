@@ -1,6 +1,6 @@
 //! Runs one seed in the current process.
 
-use super::{log_subject, node_subject, plain_subject, steps};
+use super::{log_subject, node_subject, plain_subject, standby, steps};
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
 use std::time::{Duration, Instant};
@@ -49,6 +49,7 @@ pub fn run(plan: Plan) -> Report {
                     | Subject::Forwarding => {
                         node_subject::run(plan, recorder).await;
                     }
+                    Subject::Standby => standby::run(plan, recorder).await,
                     Subject::Plain => plain_subject::run(plan, recorder).await,
                 }
                 start.elapsed()

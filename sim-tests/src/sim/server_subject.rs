@@ -75,7 +75,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
 }
 
 /// Applies a fault or operator action that targets the current primary.
-async fn operate(world: &World, operators: &Operators, layout: &Layout, fault: Fault) {
+pub async fn operate(world: &World, operators: &Operators, layout: &Layout, fault: Fault) {
     let Some(node) = leader(operators, layout).await else {
         return;
     };

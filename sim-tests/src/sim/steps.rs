@@ -24,12 +24,12 @@ pub struct Step {
 struct Seen {
     /// The count and the rare state of each step, by its place in the source.
     steps: BTreeMap<&'static str, (u64, Option<&'static str>)>,
-    listener: Option<mpsc::UnboundedSender<Step>>,
+    listeners: Vec<mpsc::UnboundedSender<Step>>,
 }
 
 static SEEN: Mutex<Seen> = Mutex::new(Seen {
     steps: BTreeMap::new(),
-    listener: None,
+    listeners: Vec::new(),
 });
 
 struct Observer;
@@ -44,7 +44,7 @@ impl<S: Subscriber> Layer<S> for Observer {
             (0, rare_states::of_message(&text))
         });
         *count += 1;
-        if let Some(listener) = seen.listener.as_ref().filter(|it| !it.is_closed()) {
+        for listener in seen.listeners.iter().filter(|it| !it.is_closed()) {
             let _ = listener.send(Step {
                 node: madsim::plugin::node(),
                 module: event.metadata().target(),
@@ -72,7 +72,7 @@ pub fn observe() {
 /// Returns the steps from now on.
 pub fn listen() -> mpsc::UnboundedReceiver<Step> {
     let (listener, steps) = mpsc::unbounded_channel();
-    SEEN.lock().unwrap().listener = Some(listener);
+    SEEN.lock().unwrap().listeners.push(listener);
     steps
 }
 

@@ -174,7 +174,7 @@ impl World {
         let level = plan.upgrade.as_ref().map_or(Level::NEWEST, |it| it.from);
         let mut nodes = Vec::new();
         for index in 0..plan.machines() {
-            let ip = Ipv4Addr::new(10, 0, 0, index as u8 + 1);
+            let ip = plan.ip(index);
             let disk = SimDisk::new(root.derive("disk", index as u64));
             let reports_room = root.derive("room", index as u64).chance(0.5);
             disk.core().nominal_bytes = reports_room.then_some(1 << 40);
@@ -275,7 +275,12 @@ impl World {
 
     /// Records a simulator event in the history.
     pub fn note(&self, what: std::fmt::Arguments<'_>) {
-        self.record.note(self.now_us(), what);
+        match self.plan.site {
+            0 => self.record.note(self.now_us(), what),
+            site => self
+                .record
+                .note(self.now_us(), format_args!("site {site}: {what}")),
+        }
     }
 
     /// Records a violation, which fails the run.
@@ -291,6 +296,10 @@ impl World {
 
     pub fn machine(&self, index: usize) -> Machine {
         self.lock().nodes[index].machine.clone()
+    }
+
+    pub fn id_of(&self, index: usize) -> madsim::task::NodeId {
+        self.lock().nodes[index].handle.id()
     }
 
     /// Returns the index of a machine, if it is one of the cluster's nodes.

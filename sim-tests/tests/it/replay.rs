@@ -54,6 +54,7 @@ fn same_seed_same_history() {
     // These runs are several times as long.
     replayed(3, "members");
     replayed(3, "shapes");
+    replayed(3, "standby");
 }
 
 #[test]

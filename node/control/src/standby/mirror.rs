@@ -7,6 +7,7 @@ use futures_util::future::try_join;
 use holdfast_executor::requests::{BeginMirror, MirrorRecords};
 use holdfast_executor::standby::mirror::{MirrorError, Mirrored, Records};
 use holdfast_feed::{Batch, FeedError, LogInfo, Position, READ_BYTES_MAX, Read, Request, Start};
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_standby::{Problem, ProblemKind};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -85,7 +86,10 @@ async fn session(link: &Link, address: &str) -> Result<(), Failure> {
         }
     };
     let applying = async {
-        while let Some(batch) = batches.recv().await {
+        while let Some(mut batch) = batches.recv().await {
+            if injected("mirror_skips_record") && batch.records.len() > 10 {
+                batch.records.pop();
+            }
             apply(link, plan.session, batch.into()).await?;
             link.problem.send_replace(mismatch.clone());
         }

@@ -18,6 +18,7 @@ pub(crate) use changes::advance;
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::migration;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_standby::{Pairing, Role};
 use std::mem::discriminant;
 use tokio::sync::watch;
@@ -79,9 +80,14 @@ pub(crate) fn on_log_change(ex: &mut Executor) {
 
 /// Derives the role from the log, and publishes it. Executes no commands.
 pub(crate) fn update_role(ex: &mut Executor) {
+    let keeps_writing = injected("demoted_keeps_writing")
+        && ex
+            .core
+            .pairing()
+            .is_some_and(|it| matches!(it.role, Role::Demoted { .. }));
     let shard = &mut ex.core.shard;
     let is_passive = (shard.journal.quorum()).is_some_and(|it| it.replica().is_passive());
-    shard.leadership.set_standby(is_passive);
+    shard.leadership.set_standby(is_passive && !keeps_writing);
     let (standby, pairing) = (&mut ex.standby, ex.core.pairing());
     let role = pairing.map(|it| it.role);
     if role != standby.role {
