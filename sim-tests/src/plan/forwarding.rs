@@ -18,7 +18,9 @@ impl Plan {
 
     /// Returns the proxy's machine, if there is a proxy.
     pub fn proxy(&self) -> Option<usize> {
-        (self.subject == Subject::Forwarding || self.replica_readers() > 0).then(|| self.nodes())
+        let has_one =
+            matches!(self.subject, Subject::Forwarding | Subject::Standby) && self.site == 0;
+        (has_one || self.replica_readers() > 0).then(|| self.nodes())
     }
 
     /// Returns whether replicas refuse the reads that they cannot confirm, and the proxy uses them.

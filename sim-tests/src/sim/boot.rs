@@ -431,11 +431,15 @@ async fn run_proxy(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let host = SimHost::new(machine);
     let mut executor = executor(config, out, clock, host)?;
     executor.become_proxy(true, plan.reads_at_replicas().then(String::new));
-    let seeds = (1..=plan.nodes()).map(|n| (format!("10.0.0.{n}"), PORT));
+    let seeds = |it: &Plan| Vec::from_iter((0..it.nodes()).map(|n| (it.ip(n).to_string(), PORT)));
     let login = logins::of_proxy(plan);
     let parts = proxy::Parts {
         login: Arc::new(move || login.clone()),
-        ..proxy::Parts::simulated(seeds.collect(), handle)
+        standby_seeds: match plan.subject {
+            Subject::Standby => seeds(&plan.second_site()),
+            _ => Vec::new(),
+        },
+        ..proxy::Parts::simulated(seeds(plan), handle)
     };
     tokio::select! {
         biased;

@@ -62,7 +62,7 @@ async fn play(sites @ [a, b]: [&Site; 2], root: &Rng) -> Result<(), String> {
             spawn(watch_writers(world.clone(), machine, writable.clone()));
         }
     }
-    let (world, clients) = (&a.world, Clients::new(sites));
+    let (world, clients) = (&a.world, Clients::new(sites, root.derive("proxy", 0)));
     let mut running = Vec::from_iter(workload::clients(world).map(|c| {
         let rng = root.derive("client", c as u64);
         spawn(workload::client(

@@ -1,8 +1,9 @@
-//! Checked clients that look for the writable site by trial.
+//! Checked clients. A third use a proxy, and the others look for the writable site by trial.
 
 use super::Site;
 use crate::check::model::{Op, Ret};
 use crate::record::Outcome;
+use crate::rng::Rng;
 use crate::sim::cluster_client;
 use crate::sim::workload::Service;
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ const REFUSALS_MAX: usize = 3;
 #[derive(Clone)]
 pub struct Clients {
     sites: [cluster_client::Clients; 2],
+    proxy: cluster_client::Clients,
     state: Arc<Mutex<State>>,
 }
 
@@ -29,9 +31,13 @@ struct State {
 }
 
 impl Clients {
-    pub fn new(sites: [&Site; 2]) -> Clients {
+    pub fn new(sites: [&Site; 2], rng: Rng) -> Clients {
+        let Site { world, layout, .. } = sites[0];
+        let proxy = cluster_client::Clients::new(world.clone(), rng);
+        proxy.use_outside(world.plan.proxy().map(|it| layout.addr(it)));
         Clients {
             sites: sites.map(|it| it.clients.clone()),
+            proxy,
             state: Arc::default(),
         }
     }
@@ -67,6 +73,9 @@ async fn read_at_source(site: &impl Service, client: usize, object: u32, op: &Op
 
 impl Service for Clients {
     async fn attempt(&self, client: usize, object: u32, op: &Op) -> Outcome {
+        if client.is_multiple_of(3) {
+            return self.proxy.attempt(client, object, op).await;
+        }
         let (site, refusals) = *self.state.lock().unwrap().places.entry(client).or_default();
         let outcome = match op.is_read() {
             true => read_at_source(&self.sites[site], client, object, op).await,
