@@ -79,7 +79,12 @@ pub enum Action {
     },
     /// Makes a stopped shard a source, with the generation that `Stop` gave.
     Force,
+    /// Fences a source. One that has been demoted meanwhile may be able to follow instead.
     Fence {
+        fork: Option<Position>,
+    },
+    /// Fences a demoted shard that cannot follow its peer.
+    FenceDemoted {
         fork: Option<Position>,
     },
     Remove,
@@ -267,7 +272,8 @@ impl Change {
                 next.generation = next.stopped.take().ok_or(Refusal::Stale)?;
                 next.role = source;
             }
-            (&Action::Fence { fork }, Role::Source { .. } | Role::Demoted { .. }) => {
+            (&Action::Fence { fork }, Role::Source { .. })
+            | (&Action::FenceDemoted { fork }, Role::Demoted { .. }) => {
                 next.role = Role::Fenced { fork }
             }
             _ if current.stopped.is_some() => return Err(Refusal::Stale),
@@ -345,7 +351,8 @@ impl Pairing {
                         Action::Follow { generation, since }
                     }
                     Role::Mirror(_) if is_linked => Action::Follow { generation, since },
-                    Role::Source { .. } | Role::Demoted { .. } => Action::Fence { fork },
+                    Role::Source { .. } => Action::Fence { fork },
+                    Role::Demoted { .. } => Action::FenceDemoted { fork },
                     Role::Mirror(_) | Role::Fenced { .. } => return None,
                 }
             }

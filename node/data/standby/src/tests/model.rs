@@ -8,7 +8,7 @@ use super::Sites;
 use crate::plan::{self, Step};
 use crate::{Action, Change, Report, Role};
 use holdfast_ids::ShardId;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 /// No switchover starts in this generation.
 const LAST_GENERATION: u64 = 3;
@@ -22,44 +22,56 @@ enum Rule {
     CatchUp,
 }
 
-/// The past reports of each shard, in the order of the sites.
-type Past = [Vec<Report>; 4];
+/// The past reports of each shard, in the order of the sites, as indexes into a list of all reports.
+type Past = [Vec<usize>; 4];
 
-fn possible_changes(past: &Past, removed: Option<Rule>) -> HashSet<(ShardId, Change)> {
-    let mut changes = HashSet::new();
-    for mut choice in 0..past.iter().map(Vec::len).product() {
-        let view = past.each_ref().map(|reports| {
-            let report = reports[choice % reports.len()].clone();
+/// Returns all combinations of one report per shard.
+fn views(past: &Past) -> impl Iterator<Item = [usize; 4]> {
+    (0..past.iter().map(Vec::len).product()).map(move |mut choice: usize| {
+        past.each_ref().map(|reports| {
+            let report = reports[choice % reports.len()];
             choice /= reports.len();
             report
-        });
-        let (a, b) = view.split_at(2);
-        for step in [plan::switchover(a, b), plan::switchover(b, a)] {
-            if let Ok(Step::Send(orders)) = step {
-                changes.extend(orders.into_iter().map(|it| (it.shard, it.change)));
+        })
+    })
+}
+
+/// Returns the index of `item`, which is added if it is new.
+fn intern<T: PartialEq>(list: &mut Vec<T>, item: T) -> usize {
+    list.iter().position(|it| *it == item).unwrap_or_else(|| {
+        list.push(item);
+        list.len() - 1
+    })
+}
+
+fn possible_changes(view: &[Report; 4], removed: Option<Rule>) -> Vec<(ShardId, Change)> {
+    let mut changes = Vec::new();
+    let (a, b) = view.split_at(2);
+    for step in [plan::switchover(a, b), plan::switchover(b, a)] {
+        if let Ok(Step::Send(orders)) = step {
+            changes.extend(orders.into_iter().map(|it| (it.shard, it.change)));
+        }
+    }
+    let pairing = |at: usize| view[at].pairing.as_ref().unwrap();
+    for (at, report) in view.iter().enumerate() {
+        let (own, peer) = (pairing(at), pairing(at ^ 2));
+        changes.extend(own.react(peer).map(|it| (report.shard, it)));
+        let Role::Demoted { index, .. } = own.role else {
+            continue;
+        };
+        let are_all_demoted = matches!(pairing(at ^ 1).role, Role::Demoted { .. });
+        let (shard, action) = match removed {
+            Some(Rule::AllDemoteFirst) if at & 1 == 0 => (own.peer, Action::Promote { index }),
+            Some(Rule::FirstPairDecides) if are_all_demoted => {
+                (own.peer, Action::Promote { index })
             }
-        }
-        let pairing = |at: usize| view[at].pairing.as_ref().unwrap();
-        for (at, report) in view.iter().enumerate() {
-            let (own, peer) = (pairing(at), pairing(at ^ 2));
-            changes.extend(own.react(peer).map(|it| (report.shard, it)));
-            let Role::Demoted { index, .. } = own.role else {
-                continue;
-            };
-            let are_all_demoted = matches!(pairing(at ^ 1).role, Role::Demoted { .. });
-            let (shard, action) = match removed {
-                Some(Rule::AllDemoteFirst) if at & 1 == 0 => (own.peer, Action::Promote { index }),
-                Some(Rule::FirstPairDecides) if are_all_demoted => {
-                    (own.peer, Action::Promote { index })
-                }
-                Some(Rule::CatchUp) if are_all_demoted && at & 1 == 0 => {
-                    (own.peer, Action::Promote { index: 0 })
-                }
-                Some(Rule::RefuseBeforeResume) => (report.shard, Action::Resume),
-                _ => continue,
-            };
-            changes.insert((shard, own.change(action)));
-        }
+            Some(Rule::CatchUp) if are_all_demoted && at & 1 == 0 => {
+                (own.peer, Action::Promote { index: 0 })
+            }
+            Some(Rule::RefuseBeforeResume) => (report.shard, Action::Resume),
+            _ => continue,
+        };
+        changes.push((shard, own.change(action)));
     }
     changes.retain(|it| it.1.generation < LAST_GENERATION);
     changes
@@ -84,13 +96,12 @@ fn explore(removed: Option<Rule>) -> Result<HashSet<Sites>, &'static str> {
     let mut queue = VecDeque::from([(Sites::paired(), Past::default())]);
     // A state is explored again only with reports that it has not had.
     let mut seen: HashMap<Sites, Vec<Past>> = HashMap::new();
+    let (mut all_reports, mut all_changes) = (Vec::new(), Vec::new());
+    let mut by_view: HashMap<[usize; 4], Vec<usize>> = HashMap::new();
     while let Some((sites, mut past)) = queue.pop_front() {
         violation(&sites).map_or(Ok(()), Err)?;
         for (reports, shard) in past.iter_mut().zip(sites.0.iter().flatten()) {
-            let report = shard.report();
-            if !reports.contains(&report) {
-                reports.push(report);
-            }
+            intern(reports, intern(&mut all_reports, shard.report()));
         }
         let known = seen.entry(sites.clone()).or_default();
         let covers = |old: &Past| {
@@ -102,7 +113,18 @@ fn explore(removed: Option<Rule>) -> Result<HashSet<Sites>, &'static str> {
             continue;
         }
         known.push(past.clone());
-        for (id, mut change) in possible_changes(&past, removed) {
+        let mut possible = BTreeSet::<usize>::new();
+        for view in views(&past) {
+            let changes = by_view.entry(view).or_insert_with(|| {
+                let changes = possible_changes(&view.map(|at| all_reports[at].clone()), removed);
+                changes
+                    .into_iter()
+                    .map(|it| intern(&mut all_changes, it))
+                    .collect()
+            });
+            possible.extend(changes.iter());
+        }
+        for (id, mut change) in possible.into_iter().map(|at| all_changes[at].clone()) {
             let mut next = sites.clone();
             let shard = next.shard(id).unwrap();
             if removed == Some(Rule::CompareGenerations) && change.action == Action::Resume {
