@@ -194,6 +194,10 @@ pub struct StandbyLink {
     pub is_stopped: bool,
     /// The `INFO` field `standby_problem`, unless that is `none`.
     pub problem: Option<String>,
+    /// The address of the other site that `holdfast standby create` was given.
+    pub other_site: Option<String>,
+    /// Whether the paired shard was fenced in its latest report.
+    pub is_peer_fenced: bool,
 }
 
 /// A durable shard as one of its members sees it.

@@ -294,6 +294,8 @@ impl Status {
 
 /// The kind of problem of a shard that serves only reads.
 pub const WRITES_REJECTED: &str = "writes_rejected";
+/// The kind of problem of a shard that rejects writes until it is copied from the other site.
+pub const STANDBY_FENCED: &str = "standby_fenced";
 /// The kind of the problem whose node answers `HOLDFAST DIFFERENCES`.
 pub const COPIES_DIFFER: &str = "copies_differ";
 

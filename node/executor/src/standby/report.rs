@@ -123,6 +123,8 @@ pub(crate) fn link(ex: &Executor) -> Option<StandbyLink> {
         is_copying,
         is_stopped: pairing.stopped.is_some(),
         problem: problem.map(String::from),
+        other_site: pairing.terms.seeds.first().cloned(),
+        is_peer_fenced: ex.standby.peer.is_fenced,
     })
 }
 

@@ -15,6 +15,8 @@ pub struct StandbyStatus {
     pub role: String,
     /// The greatest lag. `None` if that of any shard is unknown.
     pub lag_ms: Option<u64>,
+    /// See [`StandbyLink::other_site`].
+    pub other_site: Option<String>,
 }
 
 pub(super) fn of_site(shards: &[ShardStatus]) -> Option<StandbyStatus> {
@@ -33,6 +35,9 @@ pub(super) fn of_site(shards: &[ShardStatus]) -> Option<StandbyStatus> {
         }
         .into(),
         lag_ms: needed.try_fold(0, |max, it| Some(it.standby.as_ref()?.lag_ms?.max(max))),
+        other_site: shards
+            .iter()
+            .find_map(|it| it.standby.as_ref()?.other_site.clone()),
     })
 }
 
@@ -57,11 +62,6 @@ fn explain(problem: &str) -> (&'static str, &'static str) {
             "is not accepted by the other site",
             "If that site has left the relationship: holdfast standby remove --node HOST:PORT",
         ),
-        "gap" => (
-            "cannot continue its standby link without a new copy",
-            "The standby keeps its data until then: holdfast standby create --from SOURCE --to \
-             STANDBY --replace",
-        ),
         "full" => (
             "has a stalled standby link, because the standby is full",
             "Give the standby more memory or disk space, or raise its maxmemory.",
@@ -81,35 +81,49 @@ fn explain(problem: &str) -> (&'static str, &'static str) {
     }
 }
 
+/// Returns the command that pairs the sites. `own` is an address of this site.
+fn create_command(own: &str, link: &StandbyLink) -> String {
+    let other = link.other_site.as_deref().unwrap_or("HOST:PORT");
+    let (from, to) = match &*link.role {
+        "source" | "demoted" => (own, other),
+        _ => (other, own),
+    };
+    format!("holdfast standby create --from {from} --to {to}")
+}
+
 pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     // The lack of a primary is a problem of its own.
-    shard.primary.as_ref()?;
+    let own = view.cluster.name(shard.primary.as_ref()?);
     let about = |text: &str| format!("{} {text}", view.subject(shard));
     let warn = |kind, text: &str, remedy: &str| Some(Warning.problem(kind, about(text), remedy));
-    let create = "Pair the sites again: holdfast standby create --from SOURCE --to STANDBY";
     let switch =
         "If no switchover is running, complete it: holdfast standby switchover --to HOST:PORT";
     let check = "If this lasts, check the other site, and the network between the sites.";
     let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
     let Some(link) = &shard.log.standby else {
-        links.next().filter(|_| !shard.slots.is_empty())?;
+        let create = create_command(own, links.next().filter(|_| !shard.slots.is_empty())?);
         return warn(
             "standby_missing",
             "is not paired with the other site, but other shards are",
-            create,
+            &format!("Pair the sites again: {create}"),
         );
     };
+    let create = create_command(own, link);
+    let rejoin = format!(
+        "Save the fenced site's unshipped writes to files, and replace its data with a new copy: \
+         {create} --save-dir unshipped"
+    );
     match (&*link.role, &link.problem, link.lag_ms) {
         ("demoted", ..) => Some(Critical.problem(
             "standby_switching",
             about("has stopped writes for a switchover"),
             switch,
         )),
-        ("fenced", ..) => warn(
-            "standby_fenced",
-            "is fenced: it neither takes writes nor follows the other site",
-            create,
-        ),
+        ("fenced", ..) => Some(Critical.problem(
+            super::STANDBY_FENCED,
+            about("is fenced: it rejects all writes, and does not follow the other site"),
+            rejoin,
+        )),
         _ if link.is_stopped => warn(
             "standby_stopped",
             "is in the middle of a promotion or removal",
@@ -120,6 +134,16 @@ pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
             about("is a standby, but other shards take writes"),
             switch,
         )),
+        (_, Some(problem), _) if problem == "gap" && link.is_peer_fenced => warn(
+            "standby_link",
+            "has no standby, because the other site is fenced",
+            &rejoin,
+        ),
+        (_, Some(problem), _) if problem == "gap" => warn(
+            "standby_link",
+            "cannot continue its standby link without a new copy",
+            &format!("The standby keeps its data until then: {create} --replace"),
+        ),
         (_, Some(problem), _) => {
             let (text, remedy) = explain(problem);
             warn("standby_link", text, remedy)

@@ -6,6 +6,7 @@ fn paired(role: &str, edit: fn(&mut StandbyLink)) -> World {
     let good = StandbyLink {
         role: role.into(),
         lag_ms: Some(40),
+        other_site: Some("far:1".into()),
         ..StandbyLink::default()
     };
     let mut edited = good.clone();
@@ -54,7 +55,32 @@ fn only_a_link_with_verified_progress_is_healthy() {
             "standby_stopped",
         );
     }
-    check(paired("fenced", |_| ()), AtRisk, "standby_fenced");
+}
+
+#[test]
+fn both_sites_advise_saving_the_writes_of_a_fenced_site() {
+    let fenced = check(paired("fenced", |_| ()), NotServing, "standby_fenced");
+    assert!(fenced.headline.contains("rejects all writes"));
+    let own = fenced.shards[0].primary.as_ref().unwrap();
+    let command = format!("--from far:1 --to {own} --save-dir unshipped");
+    assert!(
+        fenced
+            .problems
+            .iter()
+            .any(|it| it.remedy.ends_with(&command))
+    );
+    let promoted = paired("source", |it| {
+        (it.problem, it.is_peer_fenced) = (Some("gap".into()), true);
+    });
+    let remedy = |world| {
+        check(world, AtRisk, "standby_link")
+            .problems
+            .remove(0)
+            .remedy
+    };
+    assert!(remedy(promoted).ends_with("--to far:1 --save-dir unshipped"));
+    let ahead = paired("source", |it| it.problem = Some("gap".into()));
+    assert!(remedy(ahead).ends_with("--to far:1 --replace"));
 }
 
 #[test]

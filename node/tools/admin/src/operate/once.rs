@@ -8,7 +8,9 @@ use crate::common::observer::connect;
 use crate::common::reconciler::{REPLY_TIMEOUT, Reconciler};
 use crate::common::screen::Screen;
 use holdfast_planner::plan::{check_joining_users, check_slots_may_move};
-use holdfast_planner::status::{Problem, Severity, Status, Verdict, WRITES_REJECTED};
+use holdfast_planner::status::{
+    Problem, STANDBY_FENCED, Severity, Status, Verdict, WRITES_REJECTED,
+};
 use holdfast_planner::{Cluster, Next, Shape, Step, next_step};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -193,8 +195,10 @@ fn report_health(
     loop {
         let status = Status::of(&options.observer.observe(seeds));
         let is_settled = status.is_settled();
-        let stops_reads =
-            |it: &Problem| it.severity == Severity::Critical && it.kind != WRITES_REJECTED;
+        let stops_reads = |it: &Problem| {
+            it.severity == Severity::Critical
+                && ![WRITES_REJECTED, STANDBY_FENCED].contains(&it.kind)
+        };
         let (headline, serves_reads) = (status.headline, !status.problems.iter().any(stops_reads));
         match status.verdict {
             Verdict::Healthy => screen.line(&format!("Healthy: {headline}.")),

@@ -23,6 +23,7 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
     if from.cluster.is_server() != to.cluster.is_server() {
         return Err(format!("only one of {source} and {standby} is a cluster"));
     }
+    [from, to].into_iter().try_for_each(formation)?;
     let mut in_use = from.cluster.shards.iter().filter(|it| {
         from.cluster.is_in_use(it) && it.id.parse().is_ok_and(|id| from.shard(id).is_ok())
     });
@@ -79,6 +80,18 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
                 "{name} needs '{directive} {databases}', like the source"
             ));
         }
+    }
+    Ok(())
+}
+
+/// A cluster that is being reset has no slots either, but its nodes are not new.
+fn formation(Site { name, cluster, .. }: &Site) -> Result<(), String> {
+    let mut data_nodes = cluster.reports().filter(|it| !it.me.is_witness);
+    let is_new = data_nodes.all(|it| it.is_cluster && it.is_new);
+    if is_new && cluster.shards.iter().all(|it| it.slots.is_empty()) {
+        return Err(format!(
+            "the cluster of {name} is not formed. Form it first: see docs/clusters.md"
+        ));
     }
     Ok(())
 }

@@ -76,6 +76,12 @@ impl Driver {
 
     /// Returns `None` for a copy without problems, which may take any time.
     fn explain(&self, wait: Wait) -> Option<String> {
+        let is_pending = |site: &&Site| site.reports.iter().any(|it| !it.is_finalized);
+        if wait == Wait::Finalization
+            && let Some(site) = [&self.from, &self.to].into_iter().find(is_pending)
+        {
+            return Some(format!("{}: {wait}", site.name));
+        }
         match self
             .reports()
             .find_map(|it| Some((it.shard, it.problem.as_ref()?)))

@@ -224,7 +224,11 @@ fn activity(status: &Status, style: Style) -> Vec<String> {
         let lag = it
             .lag_ms
             .map_or("unknown".into(), |ms| format!("{:.1} s", ms as f64 / 1e3));
-        format!("Site role: {}. Standby lag: {lag}", it.role)
+        let other = it.other_site.as_deref().unwrap_or("unknown");
+        format!(
+            "Site role: {}. Other site: {other}. Standby lag: {lag}",
+            it.role
+        )
     });
     running
         .chain(migrations)
