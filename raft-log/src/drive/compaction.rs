@@ -6,7 +6,6 @@ mod peers;
 mod pressure;
 mod room;
 mod turns;
-mod witness_room;
 mod witnesses;
 
 use std::sync::Arc;

@@ -6,24 +6,20 @@
 //! 2. At the limit for the receiver's entries, that transfer is aborted.
 //! 3. Just below the log's own limit, nothing is kept for other members, and proposals wait.
 //!
-//! Proposals also wait for a [witness](super::witness_room).
-//!
 //! None of this applies with attachments, which leave a reserve instead.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::limits::{Limits, NEEDED, SLOW_MEMBER, Space};
 use super::room::{MARGIN_SEGMENTS, deadline, needed_bytes, pause};
-use super::witness_room::WitnessRoom;
 use super::{LOG_CHECK_INTERVAL, compaction_limit, purge, retain};
 use crate::group::{Core, SharedState};
 use crate::raft::Fence;
 
 /// How long the readers of a recalled snapshot get to close it.
 const RECALL_TIME: Duration = Duration::from_secs(1);
-/// How long proposals wait while no snapshot is being written or sent.
+/// How long proposals wait while no snapshot is being written.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 /// A snapshot that has not grown for this long may be waiting for its own writes to commit.
 const STALL: Duration = Duration::from_millis(250);
@@ -35,7 +31,6 @@ pub struct Pressure {
     log_max: AtomicU64,
     /// Whether the last snapshot failed, and one of the current size still does not fit.
     lacks_room: AtomicBool,
-    pub(super) witnesses: WitnessRoom,
 }
 
 fn snapshot_bytes(core: &Core) -> u64 {
@@ -161,15 +156,13 @@ pub struct Throttle {
     exempt: usize,
     /// The deadline of the current shortage, and the number of failed snapshots before it.
     shortage: Option<(Instant, u64)>,
-    /// The same for the witnesses' disks.
-    witness_shortage: Option<(Instant, u64)>,
 }
 
 impl Throttle {
     /// Waits until a proposal of `bytes` may be logged. `queued` counts the proposals behind it.
     pub async fn admit(
         &mut self,
-        core: &Arc<Core>,
+        core: &Core,
         fence: &Fence,
         bytes: u64,
         queued: impl Fn() -> usize,
@@ -182,28 +175,18 @@ impl Throttle {
         if self.unchecked_bytes < core.config.segment_bytes / CHECKS_PER_SEGMENT {
             return;
         }
-        let pressure = &core.compaction.pressure;
-        let witnesses = &pressure.witnesses;
-        witnesses.on_logged(std::mem::take(&mut self.unchecked_bytes));
+        self.unchecked_bytes = 0;
         let (mut seen, mut since) = (None, Instant::now());
-        loop {
-            let for_self = pressure.is_critical(core).await;
-            let for_witness =
-                pressure.log_max.load(Ordering::Relaxed) > 0 && witnesses.poll_hold(core);
-            self.shortage.take_if(|_| !for_self);
-            self.witness_shortage.take_if(|_| !for_witness);
-            let shortage = match (for_self, for_witness) {
-                (true, _) => &mut self.shortage,
-                (false, true) => &mut self.witness_shortage,
-                (false, false) => return,
-            };
+        while core.compaction.pressure.is_critical(core).await {
             let written = core.compaction.room.written_bytes(core).await;
             let (now, failures) = (
                 Instant::now(),
                 core.compaction.failures.load(Ordering::Relaxed),
             );
-            let (end, failed) = shortage.get_or_insert_with(|| (deadline(core), failures));
-            if written != seen || !for_self && witnesses.is_sending() {
+            let (end, failed) = self
+                .shortage
+                .get_or_insert_with(|| (deadline(core), failures));
+            if written != seen {
                 (seen, since) = (written, now);
             } else if written.is_some() && now >= since + STALL {
                 self.exempt = queued();
@@ -211,12 +194,14 @@ impl Throttle {
             } else if now >= since + IDLE_MAX {
                 *end = now;
             }
-            let can_help = now < *end && failures == *failed && !pressure.lacks_room();
+            let can_help =
+                now < *end && failures == *failed && !core.compaction.pressure.lacks_room();
             // A successor must get the remaining proposals.
             let is_leaving = SharedState::lock(&core.shared).leaving.is_some();
             if !can_help || is_leaving || fence.is_broken() || !pause(core).await {
                 return;
             }
         }
+        self.shortage = None;
     }
 }

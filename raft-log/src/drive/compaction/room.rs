@@ -77,10 +77,6 @@ fn applied(core: &Core) -> u64 {
 
 impl Room {
     pub(super) fn set_writing(&self, core: &Core, path: Option<&Path>) {
-        core.compaction
-            .pressure
-            .witnesses
-            .set_writing(path.is_some());
         *lock(&self.writing) = path.map(|it| (it.to_path_buf(), deadline(core)));
     }
 

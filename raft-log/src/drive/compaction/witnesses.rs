@@ -1,14 +1,12 @@
 //! Decides which snapshots the witnesses get while a data voter is absent, and sends them.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use holdfast_proto::raft::SnapshotAdvice;
 
 use super::LOG_CHECK_INTERVAL;
 use super::limits::{Limits, Space, may_have_older_member};
 use super::peers::{Peer, ask_all};
-use super::room::pause;
 use crate::drive::leadership::leader_term;
 use crate::group::Core;
 use crate::net;
@@ -18,8 +16,6 @@ use crate::types::Role;
 
 /// How often the witnesses are asked for their space while the log grows by its target size.
 const QUERIES_PER_TARGET: u64 = 4;
-/// How long a witness gets to free space after it has accepted a snapshot.
-const RECLAIM_TIME: Duration = Duration::from_secs(3);
 
 /// Returns whether a witness must get a snapshot while it still has space for one, and for the
 /// entries that are logged until it has arrived.
@@ -90,30 +86,14 @@ async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, mut witness: 
         return;
     }
     let _hurry = is_short.then(|| core.context.disk.pacer().hurry());
-    let (id, name, client) = (witness.id, witness.name, witness.client.clone());
+    let Peer { id, name, client } = witness;
     let mut header = header_of(&stored.meta);
     header.route = Some(core.context.route(Some(&id)));
     header.vote = Some(vote_to_wire(&vote));
     header.keep_only = true;
     let disk = core.snapshots.disk().clone();
-    let fits =
-        |it: &SnapshotAdvice| it.free_bytes > stored.total_bytes() + core.config.segment_bytes;
-    let is_tight = is_short && fits(&advice);
-    let room = &core.compaction.pressure.witnesses;
-    let transfer = room.begin_transfer(id, advice, core.log.bytes_after(stored.index()));
-    match net::send_snapshot(disk, client, header, stored.clone()).await {
-        Ok(_) => {
-            // Until the witness has removed what the snapshot replaces, it may refuse the next.
-            let end = Instant::now() + RECLAIM_TIME;
-            while is_tight
-                && !fits(&witness.ask(core).await)
-                && Instant::now() < end
-                && pause(core).await
-            {}
-            let advice = witness.ask(core).await;
-            transfer.on_accepted(stored.index(), advice);
-        }
-        Err(e) => tracing::warn!(witness = %name, "the witness did not accept the snapshot: {e}"),
+    if let Err(e) = net::send_snapshot(disk, client, header, stored.clone()).await {
+        tracing::warn!(witness = %name, "the witness did not accept the snapshot: {e}");
     }
 }
 
