@@ -223,7 +223,10 @@ fn arguments(plan: &Plan, machine: &Machine, level: Level) -> Vec<String> {
     let ip = machine.ip().to_string();
     let mut rng = Rng::new(plan.seed).derive("sizes", 1);
     let segment_bytes = rng.range(4, 32) * 1024;
-    let log_bytes = segment_bytes * rng.range(4, 10);
+    let log_bytes = match plan.has_long_log() {
+        true => 2 << 20,
+        false => segment_bytes * rng.range(4, 10),
+    };
     let repl_timeout = match plan.subject {
         // Use a short timeout, because the connection to the external server can die silently.
         Subject::Following => "3",

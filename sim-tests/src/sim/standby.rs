@@ -19,7 +19,6 @@ use crate::record::Recorder;
 use crate::rng::Rng;
 use clients::Clients;
 use holdfast_executor::executor::Executor;
-use holdfast_standby::plan::{cancel, switchover};
 use madsim::task::spawn;
 use madsim::time::{sleep, timeout};
 use site::Site;
@@ -86,12 +85,10 @@ async fn play(sites @ [a, b]: [&Site; 2], root: &Rng) -> Result<(), String> {
     running.push(arbitrary(a));
     let operating = async {
         pause(&mut rng, 2_000).await;
-        commands::create(sites, &mut rng).await?;
+        commands::create(sites, false, &mut rng).await?;
         clients.use_both_sites();
         running.push(arbitrary(b));
-        let operator = |n| commands::switch_at_random(sites, root.derive("switchovers", n));
-        let (first, second) = tokio::join!(biased; operator(0), operator(1));
-        first.and(second)
+        commands::compete(sites, &mut rng).await
     };
     let moving = async {
         let mut rng = root.derive("moves", 0);
@@ -107,9 +104,7 @@ async fn play(sites @ [a, b]: [&Site; 2], root: &Rng) -> Result<(), String> {
         let _ = task.await;
     }
 
-    commands::complete("cancel", sites, cancel).await?;
-    let [old, new] = if a.is_source().await? { [a, b] } else { [b, a] };
-    commands::complete("switchover", [old, new], switchover).await?;
+    let [new, old] = commands::switch(sites, &mut rng).await?;
     new.await_copy_at(old).await?;
 
     *writable.lock().unwrap() = None;

@@ -65,7 +65,7 @@ pub async fn play([source, standby]: [&Site; 2], rng: &mut Rng) -> Result<(), St
             .then_some(())
     })
     .await?;
-    commands::create([standby, source], rng).await
+    commands::create([standby, source], false, rng).await
 }
 
 /// Cuts the shards off one by one, so that their mirrors stop at different steps of a slot move.
