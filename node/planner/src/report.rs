@@ -445,6 +445,16 @@ impl NodeReport {
         let mut logs = self.logs.iter();
         logs.find(|log| log.shard == shard && !log.is_removed)
     }
+
+    /// Returns whether the node belongs to a standby, which ignores `maxmemory`, and exceeds it by
+    /// more than the copy of an equally large, full cache would.
+    pub fn is_overfull_standby(&self) -> bool {
+        let limit = self.usage.maxmemory_bytes;
+        limit > 0
+            && !self.me.is_witness
+            && self.logs.iter().any(|it| it.is_standby)
+            && self.usage.counted_bytes() > limit.saturating_add(limit / 10)
+    }
 }
 
 impl Peer {

@@ -32,6 +32,11 @@ pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         (None, Ok(Request::Snapshot(_))) if ex.core.is_standby_incomplete() => {
             ex.core.reply_error(id, crate::texts::STANDBY_LOADING);
         }
+        // A backup would claim to cover the present.
+        (None, Ok(Request::Read(_))) if !is_link && ex.standby.is_behind(&ex.core) => {
+            let error = "TRYAGAIN This standby is not up to date. See 'holdfast status'";
+            ex.core.reply_error(id, error);
+        }
         (None, Ok(request)) => {
             ex.log_memory.release_sent();
             let pools = ex.log_memory.archive.clone();

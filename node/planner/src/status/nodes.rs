@@ -257,6 +257,11 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
     let (severity, used, limit, remedy) = match used(usage.memory_bytes, usage.system_memory_bytes)
     {
         Some(used) => (Warning, used, "the machine's memory", "Add memory"),
+        None if report.is_overfull_standby() => {
+            let text = format!("{} has more data than its maxmemory allows", node.name);
+            let remedy = "Raise maxmemory, or it will evict keys or refuse writes as the source.";
+            return Some(Warning.problem("low_memory", text, remedy));
+        }
         // A cache is meant to be full, so only what it cannot evict is a risk.
         None if node.role == Role::Witness
             || report.is_cache() && usage.evictable_bytes.is_none() =>

@@ -112,6 +112,8 @@ fn returning_source_is_fenced_and_its_unshipped_writes_are_saved() {
     west.start(new);
     fail(&format!("switchover --to {to} --yes"), "standby promote");
     fail(&format!("promote --to {to}"), "has all writes up to");
+    let error = primary(&mut west).error("HOLDFAST LOG READ LAST");
+    assert!(error.contains("not up to date"), "{error}");
     assert_read_only(&mut west);
     succeed(&format!("promote --to {to}"));
     primary(&mut west).ok("SET later 1");
@@ -181,6 +183,14 @@ fn create_checks_the_target_and_replaces_its_login() {
     assert_eq!(words(&target.run("KEYS *")), "large");
     source.ok("SET later 1");
     wait_until("the write to arrive", || target.ask("EXISTS later") == "1");
+
+    target.ok("CONFIG SET maxmemory 2mb");
+    fail(
+        &format!("switchover --to {to} -a east --yes"),
+        "--ignore-maxmemory",
+    );
+    fail(&format!("promote --to {to} -a east"), "raise its maxmemory");
+    target.ok("CONFIG SET maxmemory 0");
 
     drop(east);
     let output = succeed(&format!("remove --node {to} -a east"));

@@ -107,6 +107,12 @@ fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), Stri
     })?;
     let (old, new) = (from.name.clone(), to.name.clone());
     let step = plan::switchover(&from.reports, &to.reports).map_err(|it| it.0)?;
+    let is_beginning = from.pairings().all(|it| it.role.is_source());
+    if is_beginning && !options.matches.get_flag("ignore-maxmemory") {
+        for &(mirror, source) in &pairing.terms.pairs {
+            checks::capacity(from.shard(source)?, &to, to.shard(mirror)?).map_err(unchanged)?;
+        }
+    }
     let mut driver = options.driver(from, to);
     if step != Step::Done {
         driver
@@ -193,6 +199,7 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
         driver.screen.line(&format!(
             "{name} will accept writes. Those that it lacks will be LOST."
         ));
+        warn_of_memory(&mut driver);
         options.confirm(&mut driver.screen)?;
         // The other site may fail at any time, so nothing waits for it.
         let plan = |_: &[Report], to: &[Report]| match plan::promote(&known, to)? {
@@ -213,6 +220,20 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
         driver.screen.line(&format!("To make the other site the standby: holdfast standby create --from {name} --to HOST:PORT"));
     }
     Ok(())
+}
+
+fn warn_of_memory(driver: &mut Driver) {
+    let nodes = driver
+        .from
+        .cluster
+        .running()
+        .chain(driver.to.cluster.running());
+    for node in nodes.filter(|it| it.reports(|it| it.is_overfull_standby())) {
+        driver.screen.line(&format!(
+            "Warning: {} will evict keys or refuse writes, unless you first raise its maxmemory.",
+            node.name
+        ));
+    }
 }
 
 /// Says which data a shard has.
@@ -271,6 +292,7 @@ fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> 
     driver.screen.line(&format!(
         "{names} will keep the data, and accept writes independently."
     ));
+    warn_of_memory(&mut driver);
     options.confirm(&mut driver.screen)?;
     driver.run(plan::remove, |_, _| Ok(()))?;
     driver

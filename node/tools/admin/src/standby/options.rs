@@ -35,6 +35,7 @@ pub fn command() -> Command {
             ))
             .args(options::login_args())
     };
+    let ignore_maxmemory = || flag("ignore-maxmemory", "Proceed even if the data may not fit");
     let source = || FROM.args("Any node of the other site [default: its recorded addresses]");
     let target = || TO.args("Any node of the site that becomes the source");
     holdfast_args::group("standby", "Manage a standby at another site")
@@ -48,7 +49,7 @@ pub fn command() -> Command {
                         "replace",
                         "Delete the standby's data, and copy the source again",
                     ),
-                    flag("ignore-maxmemory", "Proceed even if the data may not fit"),
+                    ignore_maxmemory(),
                     option(
                         "save-dir",
                         "DIR",
@@ -62,6 +63,7 @@ pub fn command() -> Command {
                 "Reverse the roles without losing a write",
                 SWITCHOVER,
             )
+            .arg(ignore_maxmemory())
             .args(target())
             .args(source()),
             action("promote", "Replace a lost source", PROMOTE)
