@@ -76,6 +76,14 @@ pub async fn run(
             Ok(Step::Done) => return Ok(End::Done),
             Ok(Step::Send(orders)) => orders,
             Ok(Step::Wait(wait)) => {
+                // A new deployment needs the command if a node has failed to read its upgrade stage.
+                if wait == Wait::Finalization {
+                    for site in from.into_iter().chain([to]) {
+                        site.clients
+                            .tell(site.clients.any(), &["HOLDFAST", "FINALIZE"])
+                            .await;
+                    }
+                }
                 if waited.replace(wait) != Some(wait) {
                     world.note(format_args!("{name} waits: {wait}"));
                 }
