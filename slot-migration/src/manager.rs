@@ -320,12 +320,12 @@ impl Migrations {
                 .min()
                 .is_some()
         {
-            // A shard exports a slot in one job at a time, so it has ended any other. If that job's
-            // link broke silently, it would block retries until its timeout.
+            // A shard exports a slot in one job at a time, so it has ended one of the two. If the
+            // running job's link broke silently, it would block retries until its timeout.
             for it in self.targets.values_mut() {
                 let overlaps = it.slots().first_common(&slots).is_some();
                 if overlaps && it.job() != job && it.source() == source {
-                    it.on_link_down(now);
+                    it.fail("The source has started another migration of the slots", now);
                 }
             }
             self.collect(now);

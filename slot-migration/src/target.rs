@@ -322,7 +322,7 @@ impl TargetJob {
 
     /// Handles a failure: aborts the job if the source cannot have handed off, and queries the
     /// outcome otherwise.
-    fn fail(&mut self, message: impl Into<String>, now: Now) {
+    pub(crate) fn fail(&mut self, message: impl Into<String>, now: Now) {
         match self.state {
             TargetState::Establishing
             | TargetState::WaitingForAck
