@@ -254,7 +254,7 @@ impl Context {
         self.retry_if_damaged(shard, start).await
     }
 
-    /// Starts a group again if it fails on a damaged file. A start repairs only the damage that it
+    /// Starts a group again while it fails on new damage. A start repairs only the damage that it
     /// finds while it verifies the files, and reads them again later.
     async fn retry_if_damaged<T, F>(
         &self,
@@ -264,14 +264,19 @@ impl Context {
     where
         F: Future<Output = Result<T, MemberError>>,
     {
-        let error = match start().await {
-            Err(MemberError::Start(error)) => error,
-            other => return other,
-        };
-        let Ok(Some(_)) = find_damage(&self.disk, &self.dir(shard)).await else {
-            return Err(error.into());
-        };
-        warn!("Starting shard {shard} again because of a damaged file: {error}");
+        const RETRIES_MAX: usize = 4;
+        let mut previous = String::new();
+        for _ in 0..RETRIES_MAX {
+            let error = match start().await {
+                Err(MemberError::Start(error)) if error.to_string() != previous => error,
+                other => return other,
+            };
+            let Ok(Some(_)) = find_damage(&self.disk, &self.dir(shard)).await else {
+                return Err(error.into());
+            };
+            warn!("Starting shard {shard} again because of a damaged file: {error}");
+            previous = error.to_string();
+        }
         start().await
     }
 
