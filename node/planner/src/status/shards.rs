@@ -67,7 +67,7 @@ pub(super) fn problems(view: &View<'_>) -> Vec<Problem> {
         );
         found.extend(unfinished_work(view, shard));
         found.extend(archive(view, shard));
-        found.extend(super::standby::problem(view, shard));
+        found.extend(super::standby::problems(view, shard));
         for problem in &mut found {
             problem.shard = Some(shard.name().into());
         }

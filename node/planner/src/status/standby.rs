@@ -91,7 +91,23 @@ fn create_command(own: &str, link: &StandbyLink) -> String {
     format!("holdfast standby create --from {from} --to {to}")
 }
 
-pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+pub(super) fn problems(view: &View<'_>, shard: &Shard) -> impl Iterator<Item = Problem> {
+    copy_problem(view, shard)
+        .into_iter()
+        .chain(link_problem(view, shard))
+}
+
+/// An incomplete standby cannot be promoted, whatever the state of its link.
+fn copy_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
+    shard.log.standby.as_ref().filter(|it| it.is_copying)?;
+    Some(Warning.problem(
+        "standby_copying",
+        format!("{} has not finished the standby's initial copy", view.subject(shard)),
+        "The standby serves no reads until then. If holdfast standby create was interrupted, run it again.",
+    ))
+}
+
+fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     // The lack of a primary is a problem of its own.
     let own = view.cluster.name(shard.primary.as_ref()?);
     let about = |text: &str| format!("{} {text}", view.subject(shard));
@@ -148,11 +164,7 @@ pub(super) fn problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
             let (text, remedy) = explain(problem);
             warn("standby_link", text, remedy)
         }
-        _ if link.is_copying => warn(
-            "standby_copying",
-            "has not finished the standby's initial copy",
-            "The standby serves no reads until then. If holdfast standby create was interrupted, run it again.",
-        ),
+        _ if link.is_copying => None,
         (.., None) => warn("standby_behind", "has an unknown standby lag", check),
         (.., Some(..=LAG_MS_MAX)) => None,
         (.., Some(ms)) => warn(

@@ -58,6 +58,16 @@ fn only_a_link_with_verified_progress_is_healthy() {
 }
 
 #[test]
+fn a_link_problem_does_not_hide_an_incomplete_copy() {
+    for role in ["source", "standby"] {
+        let world = paired(role, |it| {
+            (it.is_copying, it.problem) = (true, Some("unreachable".into()));
+        });
+        check(world, AtRisk, "standby_copying standby_link");
+    }
+}
+
+#[test]
 fn both_sites_advise_saving_the_writes_of_a_fenced_site() {
     let fenced = check(paired("fenced", |_| ()), NotServing, "standby_fenced");
     assert!(fenced.headline.contains("rejects all writes"));
