@@ -1,7 +1,8 @@
 //! Keeps a proxy's list of nodes current.
 //!
 //! One node is polled over a client connection. If it fails, or a listed node is unreachable, the
-//! seeds are resolved again, and they and the listed nodes are tried in random order.
+//! seeds are resolved again, and they and the listed nodes are tried in random order. If no seed of a
+//! site responds at the start, the other site supplies its addresses.
 
 use super::commands::{self, call};
 use super::dialer::Dialer;
@@ -180,6 +181,15 @@ async fn search(seeds: &[(String, u16)], dialer: &Dialer) -> Found {
     Err(worst)
 }
 
+/// Finds a site at the addresses that the other site has recorded. It asks a random node there,
+/// because the polled one may be a witness. Another system may have taken over an address, so the
+/// result must have the same pairing.
+async fn search_through_other_site(dialer: &Dialer) -> Option<(Source, Listing)> {
+    let (_, other) = search(&[], &dialer.other_site()).await.ok()?;
+    let found = search(&other.other_site, dialer).await.ok();
+    found.filter(|(_, it)| it.pairing == other.pairing && !it.overlaps(&other))
+}
+
 /// Reports whether a new connection to a node works. The open one outlives an expired certificate or
 /// a changed password, but a failover needs new ones.
 async fn check_new_connection(host: String, port: u16, dialer: Dialer, executor: ExecutorHandle) {
@@ -247,7 +257,11 @@ pub(super) async fn run(
         let found = match polled {
             Some(found) => Ok(found),
             None => {
-                let found = search(seeds, dialer).await;
+                let mut found = search(seeds, dialer).await;
+                if matches!(found, Err(Failure::Transient(_))) && dialer.listing().nodes.is_empty()
+                {
+                    found = search_through_other_site(dialer).await.map_or(found, Ok);
+                }
                 let _ = executor
                     .run_now(SetProxyConnects(dialer.site, found.is_ok()))
                     .await;

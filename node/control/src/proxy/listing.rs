@@ -1,7 +1,8 @@
 //! The reply to `HOLDFAST NODES`, from which a proxy learns the nodes' addresses.
 //!
 //! ```text
-//! 1) flags, separated by spaces: `cluster`, `tls-cluster`, `ldap`, `restricted`
+//! 1) flags, separated by spaces: `cluster`, `tls-cluster`, `ldap`, `restricted`,
+//!    and with a standby `pairing=ID` and one `other-site=HOST:PORT` per address
 //! 2) ID SHARD IP HOSTNAME PORT TLS-PORT CLUSTER-PORT     the node that replies
 //! 3) …                                                   each other node
 //! ```
@@ -14,8 +15,10 @@ use holdfast_executor::core::routing::is_local;
 use holdfast_executor::executor::{ConnId, Executor};
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
 use holdfast_ids::{NodeId, ShardId};
+use holdfast_planner::report::split_address;
 use holdfast_resp::reply::Reply;
 use holdfast_resp::write;
+use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Listed {
@@ -37,6 +40,10 @@ pub(super) struct Listing {
     pub has_ldap: bool,
     /// Whether the proxy's user lacks `+psync`.
     pub is_restricted: bool,
+    /// The ID of the standby relationship. A witness knows neither this nor `other_site`.
+    pub pairing: Option<u64>,
+    /// Hosts and client ports of the paired site. They may be outdated.
+    pub other_site: Vec<(String, u16)>,
     /// Ordered by ID.
     pub nodes: Vec<Listed>,
 }
@@ -72,7 +79,13 @@ impl Listing {
         };
         let mut nodes: Vec<Listed> = lines.map(node).collect::<Option<_>>()?;
         nodes.sort_by_key(|it| it.id);
+        let values = |name| flags.iter().filter_map(move |it| it.strip_prefix(name));
+        let other_site = values("other-site=").filter_map(split_address);
         Some(Listing {
+            pairing: values("pairing=").find_map(|it| it.parse().ok()),
+            other_site: other_site
+                .map(|(name, port)| (hosts_of(name, "", host).concat(), port))
+                .collect(),
             is_cluster: flags.contains(&"cluster"),
             has_tls_links: flags.contains(&"tls-cluster"),
             has_ldap: flags.contains(&"ldap"),
@@ -100,7 +113,13 @@ fn flags(ex: &Executor, caller: ConnId) -> String {
         has_ldap.then_some("ldap"),
         is_restricted.then_some("restricted"),
     ];
-    flags.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    let mut flags = Vec::from_iter(flags.into_iter().flatten().map(String::from));
+    if let Some(pairing) = ex.core.pairing() {
+        let addresses = BTreeSet::from_iter(pairing.terms.seeds.iter().chain(&pairing.learned));
+        flags.push(format!("pairing={}", pairing.id));
+        flags.extend(addresses.iter().map(|it| format!("other-site={it}")));
+    }
+    flags.join(" ")
 }
 
 /// Executes `HOLDFAST NODES`.

@@ -279,8 +279,12 @@ fn clients_follow_a_switchover_and_its_reversal() {
     };
     west.client(second).ok("SCRIPT FLUSH");
     standby(format!("create --from {from} --to {to}"));
-    // The order of the sites does not matter.
-    let proxy = Proxy::start(&west, second, &format!("--standby {from}"));
+    // The order of the sites does not matter, and one site supplies the addresses of the other.
+    let down = format!("--standby 127.0.0.1:{}", free_port());
+    let proxy = Proxy::start(&west, second, &down);
+    let reverse = Proxy::spawn(&format!("127.0.0.1:{} --standby {from}", free_port()), "");
+    reverse.wait_for("/metrics", "proxy_standby_ok 1");
+    drop(reverse);
     let (mut listeners, mut watcher) = (Listeners::new(&proxy), proxy.client());
     let script = "930269f31393d0be681588b6ab08dccee7d6bb67";
     check(&mut watcher, &[("SCRIPT LOAD return(1)", script)]);
