@@ -65,20 +65,20 @@ pub fn promote(from: &[Report], to: &[Report]) -> Result<Step, Refused> {
     )
 }
 
-/// Ends the relationship. A site that is lost has no reports.
-pub fn remove(from: &[Report], to: &[Report]) -> Result<Step, Refused> {
-    if lacks_leader(from, to) {
+/// Ends the relationship at one site, which the orders call [`Side::To`].
+pub fn remove(site: &[Report]) -> Result<Step, Refused> {
+    if lacks_leader(&[], site) {
         return Ok(Step::Wait(Wait::Leader));
     }
-    let all = [paired(Side::From, from), paired(Side::To, to)].concat();
-    check_related(&all)?;
-    let generation = next_generation(&all);
-    let passive = all.iter().filter(|it| !it.pairing.role.is_source());
-    let running = passive.clone().filter(|it| it.pairing.stopped.is_none());
+    let shards = paired(Side::To, site);
+    check_related(&shards)?;
+    let generation = next_generation(&shards);
+    let running = shards
+        .iter()
+        .filter(|it| !it.pairing.role.is_source() && it.pairing.stopped.is_none());
     Ok(
         send(running.map(|it| it.order(Action::Stop { generation })))
-            .or_else(|| send(passive.map(|it| it.order(Action::Remove))))
-            .or_else(|| send(all.iter().map(|it| it.order(Action::Remove))))
+            .or_else(|| send(shards.iter().map(|it| it.order(Action::Remove))))
             .unwrap_or(Step::Done),
     )
 }

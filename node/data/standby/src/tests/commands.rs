@@ -87,7 +87,9 @@ fn an_incomplete_standby_can_only_be_removed() {
     sites.run_for(6, 1, create(1, false)).unwrap();
     assert!(sites.run(1, plan::promote).is_err());
     assert!(sites.run(1, plan::switchover).is_err());
-    sites.run(1, plan::remove).unwrap();
+    for site in [0, 1] {
+        sites.run(site, |_, it| plan::remove(it)).unwrap();
+    }
     assert_eq!(sites, Sites::unpaired());
 }
 

@@ -2,8 +2,11 @@
 
 use super::site::{Shard, Site, in_parallel};
 use crate::common::command_line::parse_place;
+use crate::common::driver::with_advice;
 use crate::common::memory::Memory;
+use crate::common::observer::explain_silence;
 use holdfast_planner::cluster::{Node, short_id};
+use holdfast_planner::reachability::is_heard_by_peers;
 use holdfast_standby::Request;
 use std::time::Duration;
 
@@ -24,6 +27,7 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
         return Err(format!("only one of {source} and {standby} is a cluster"));
     }
     [from, to].into_iter().try_for_each(formation)?;
+    [from, to].into_iter().try_for_each(primaries)?;
     let mut in_use = from.cluster.shards.iter().filter(|it| {
         from.cluster.is_in_use(it) && it.id.parse().is_ok_and(|id| from.shard(id).is_ok())
     });
@@ -85,7 +89,7 @@ pub fn compatibility(from: &Site, to: &Site) -> Result<(), String> {
 }
 
 /// A cluster that is being reset has no slots either, but its nodes are not new.
-fn formation(Site { name, cluster, .. }: &Site) -> Result<(), String> {
+pub fn formation(Site { name, cluster, .. }: &Site) -> Result<(), String> {
     let mut data_nodes = cluster.reports().filter(|it| !it.me.is_witness);
     let is_new = data_nodes.all(|it| it.is_cluster && it.is_new);
     if is_new && cluster.shards.iter().all(|it| it.slots.is_empty()) {
@@ -94,6 +98,19 @@ fn formation(Site { name, cluster, .. }: &Site) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+/// Rejects a primary that its peers reach but this command does not. Waiting would not help.
+fn primaries(Site { cluster, .. }: &Site) -> Result<(), String> {
+    let shards = cluster.shards.iter().filter(|it| it.primary.is_none());
+    let mut nodes = shards.flat_map(|it| it.data_members().filter_map(|it| cluster.find(&it.id)));
+    match nodes.find(|it| !it.answers() && it.peer.is_primary && is_heard_by_peers(cluster, it)) {
+        Some(node) => Err(with_advice(
+            &explain_silence(cluster, &node.name),
+            "Run this command where it can reach all primaries. A port-forward reaches only one node",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Either site can become the standby, which stores its source's users as replicated settings.
@@ -135,12 +152,16 @@ pub fn links(
             .set_timeout(PROBE_TIMEOUT)
             .map_err(|error| error.to_string())?;
         other.running(peer).try_for_each(|name| {
-            let probe = Request::Probe {
-                address: name.clone(),
-                is_tls,
-            };
-            let reply = connection.query(&probe.to_args()).map(drop);
-            reply.map_err(|error| format!("{node} cannot connect to {name}: {error}"))
+            let address = other.link_address(name, is_tls);
+            // The probe would succeed, because the node would connect to itself.
+            if address == site.link_address(node, is_tls) {
+                return Err(format!(
+                    "{node} and {name} both have the address {address}. Set 'cluster-announce-ip'"
+                ));
+            }
+            let failure = format!("{node} cannot connect to {address}");
+            let reply = connection.query(&Request::Probe { address, is_tls }.to_args());
+            reply.map(drop).map_err(|it| format!("{failure}: {it}"))
         })
     });
     results.into_iter().collect()

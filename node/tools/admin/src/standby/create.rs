@@ -16,16 +16,17 @@ pub fn run(options: &Options) -> Result<(), String> {
     let from = Site::at(source, None)?;
     let to = Site::at(&options.to, Some(source))?;
     checks::compatibility(&from, &to)?;
+    let [is_from_tls, is_to_tls] = [source, &options.to].map(|it| it.target.tls.is_some());
     let create = Create {
         nonce: rand::random::<u64>().max(1),
         key: Key {
             id: rand::random(),
             secret: rand::random(),
         },
-        from_seeds: seeds(&from),
-        to_seeds: seeds(&to),
-        is_from_tls: source.target.tls.is_some(),
-        is_to_tls: options.to.target.tls.is_some(),
+        from_seeds: seeds(&from, is_from_tls),
+        to_seeds: seeds(&to, is_to_tls),
+        is_from_tls,
+        is_to_tls,
         replace: options.matches.get_flag("replace"),
     };
     let dir = value::<String>(&options.matches, "save-dir").expect("a default");
@@ -93,15 +94,15 @@ fn await_settings(step: Step, from: &[Report], to: &[Report]) -> Step {
     }
 }
 
-/// Returns the given address, and those of the data nodes.
-fn seeds(site: &Site) -> Vec<String> {
+/// Returns the link addresses of the named node and of the data nodes.
+fn seeds(site: &Site, is_tls: bool) -> Vec<String> {
     let nodes = BTreeSet::from_iter(site.shards.iter().flat_map(|it| site.running(it)));
     let others = nodes.into_iter().filter(|it| **it != site.name);
     [&site.name]
         .into_iter()
         .chain(others)
         .take(ADDRESSES_MAX)
-        .cloned()
+        .map(|it| site.link_address(it, is_tls))
         .collect()
 }
 

@@ -11,7 +11,7 @@ use crate::common::age::ago;
 use crate::common::command_line::execute;
 use crate::common::driver::{unchanged, with_advice};
 use crate::common::observer::LOGIN_REMEDY;
-use crate::common::screen::Signals;
+use crate::common::screen::{Screen, Signals};
 use driver::Driver;
 use holdfast_archive::format_time;
 use holdfast_standby::plan::{self, Order, Side, Step};
@@ -44,13 +44,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         let pairing = to.pairings().next().cloned();
         match pairing {
             Some(pairing) => action(&options, to, &pairing),
-            None if options.action == "remove" => {
-                println!(
-                    "{} is not paired. If another site still is, run this there.",
-                    to.name
-                );
-                Ok(())
-            }
+            None if options.action == "remove" => finish_removal(&options, to),
             None => Err(format!(
                 "{} is not a standby. See 'holdfast standby create'",
                 to.name
@@ -279,10 +273,8 @@ fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> 
             ));
         }
     }
-    let sites = [&driver.from, &driver.to];
-    let incomplete = sites.map(|site| site.pairings().any(|it| it.role.is_incomplete()));
-    for (site, is_incomplete) in sites.into_iter().zip(incomplete) {
-        if is_incomplete {
+    for site in [&driver.from, &driver.to] {
+        if site.pairings().any(|it| it.role.is_incomplete()) {
             driver.screen.line(&format!(
                 "Warning: {} has only a part of the data.",
                 site.name
@@ -294,17 +286,41 @@ fn remove(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String> 
     ));
     warn_of_memory(&mut driver);
     options.confirm(&mut driver.screen)?;
-    driver.run(plan::remove, |_, _| Ok(()))?;
+    // The named site comes last, because a repeated command needs its pairing to find the other.
+    for site in [driver.from, driver.to] {
+        release(options, site)?;
+    }
     driver
         .screen
         .line(&format!("Ended the relationship at {names}."));
-    for (mut site, is_incomplete) in [driver.from, driver.to].into_iter().zip(incomplete) {
-        if is_incomplete && !site.cluster.is_server() {
-            retry(options.timeout, || site.assign_missing_slots()).map_err(|error| {
-                let error = format!("cannot assign the missing slots of {}: {error}", site.name);
-                with_advice(&error, "Use CLUSTER ADDSLOTSRANGE")
-            })?;
-        }
-    }
     Ok(())
+}
+
+/// Handles an unpaired site, whose removal may have been interrupted before the last step.
+fn finish_removal(options: &Options, site: Site) -> Result<(), String> {
+    let (mut screen, name) = (Screen::new(), &site.name);
+    screen.line(&format!(
+        "{name} is not paired. If another site still is, run this there."
+    ));
+    if site.missing_slots().is_empty() || checks::formation(&site).is_err() {
+        return Ok(());
+    }
+    screen.line("Its unassigned slots will go to the shard with the fewest slots.");
+    options.confirm(&mut screen)?;
+    release(options, site)
+}
+
+/// Unpairs a site. Unless it is the source, also assigns the slots that a reset has released.
+fn release(options: &Options, site: Site) -> Result<(), String> {
+    let is_source = site.pairings().any(|it| it.role.is_source());
+    let mut driver = options.driver(Site::default(), site);
+    driver.run(|_, site| plan::remove(site), |_, _| Ok(()))?;
+    if is_source {
+        return Ok(());
+    }
+    retry(options.timeout, || driver.to.assign_missing_slots()).map_err(|error| {
+        let name = &driver.to.name;
+        let error = format!("cannot assign the missing slots of {name}: {error}");
+        with_advice(&error, "Run this command again")
+    })
 }

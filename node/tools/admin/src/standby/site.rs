@@ -3,9 +3,11 @@
 use crate::common::observer::{Observer, connect, explain_silence};
 use crate::common::peer::Server;
 use holdfast_client::{Address, ClientError, Connection, Target};
+use holdfast_executor::core::routing::is_local;
 use holdfast_ids::{ShardId, SlotSet};
 use holdfast_planner::Cluster;
 use holdfast_planner::cluster::short_id;
+use holdfast_planner::report::split_address;
 use holdfast_standby::plan::Wait;
 use holdfast_standby::{Change, Pairing, Report, Request, Role, Wire};
 use std::thread;
@@ -151,13 +153,22 @@ impl Site {
         Ok(self)
     }
 
-    /// Assigns the slots that a reset has released and no copy has assigned again.
-    pub fn assign_missing_slots(&mut self) -> Result<(), String> {
-        self.refresh()?;
+    /// Returns the slots that no shard of a cluster owns.
+    pub fn missing_slots(&self) -> SlotSet {
+        if self.cluster.is_server() {
+            return SlotSet::new();
+        }
         let mut missing = SlotSet::full();
         self.reports
             .iter()
             .for_each(|it| missing.remove_all(&it.slots));
+        missing
+    }
+
+    /// Gives the missing slots to the shard with the fewest slots.
+    pub fn assign_missing_slots(&mut self) -> Result<(), String> {
+        self.refresh()?;
+        let missing = self.missing_slots();
         let smallest = self.reports.iter().min_by_key(|it| it.slots.len());
         let Some(smallest) = smallest.filter(|_| !missing.is_empty()) else {
             return Ok(());
@@ -194,6 +205,18 @@ impl Site {
     pub fn shard(&self, id: ShardId) -> Result<&Shard, String> {
         let shard = self.shards.iter().find(|it| it.id == id);
         shard.ok_or_else(|| format!("{} has no shard {}", self.name, short(id)))
+    }
+
+    /// Returns the address at which the other site must reach the node called `name`. A loopback
+    /// address, such as that of a port-forward, is valid only on this machine.
+    pub fn link_address(&self, name: &str, is_tls: bool) -> String {
+        let is_loopback = |it: &str| split_address(it).is_some_and(|it| is_local(it.0));
+        let node = self.cluster.find(name).filter(|_| is_loopback(name));
+        let own = node.map_or(Vec::new(), |it| it.peer.addresses(is_tls));
+        let port = |it: &str| split_address(it).map(|it| it.1);
+        let remote = own.iter().find(|it| !is_loopback(it));
+        let address = remote.or(own.first().filter(|it| port(it) != port(name)));
+        address.map_or(name, String::as_str).into()
     }
 
     /// Returns the shard's data nodes that answered when the site was found.
