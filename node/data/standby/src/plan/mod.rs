@@ -40,7 +40,7 @@ pub enum Step {
 pub enum Wait {
     #[error("a shard has no leader")]
     Leader,
-    /// A new deployment finalizes by itself within seconds.
+    /// A new deployment finalizes automatically within seconds.
     #[error("a shard has not finalized its log format")]
     Finalization,
     #[error("the shards report different generations")]
@@ -86,7 +86,7 @@ impl Paired<'_> {
         }
     }
 
-    /// Orders what the shard would do by itself on its peer's next report.
+    /// Orders the change that the peer's next report would otherwise trigger.
     fn react(&self, others: &[Paired<'_>]) -> Option<Order> {
         let peer = others
             .iter()
