@@ -46,6 +46,7 @@ use crate::secret::Secrets;
 #[cfg(not(madsim))]
 use authenticated::Proven;
 pub use sender::is_superseded;
+pub(crate) use snapshot::ROOM_LEFT;
 
 /// How long [`RaftServer::stop`] waits for connections to end.
 const STOP_GRACE: Duration = Duration::from_millis(100);

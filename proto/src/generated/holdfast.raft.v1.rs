@@ -19,6 +19,12 @@ pub struct SnapshotAdvice {
     /// An attachment of the receiver's snapshot is damaged.
     #[prost(bool, tag = "4")]
     pub has_damage: bool,
+    /// The receiver's free disk space plus its files of this shard, or 0 if unknown.
+    #[prost(uint64, tag = "5")]
+    pub space_bytes: u64,
+    /// The size of the receiver's whole log.
+    #[prost(uint64, tag = "6")]
+    pub stored_log_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppRequest {

@@ -6,6 +6,7 @@ mod peers;
 mod pressure;
 mod room;
 mod turns;
+mod witness_room;
 mod witnesses;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
 use garbage::Garbage;
+pub use limits::space_bytes;
 use limits::{ABSENT, Limits, NEEDED, SHORT_INTERVAL_MIN, SLOW_MEMBER, Space, short_interval};
 pub use pressure::{Pressure, Throttle};
 pub use room::{Reservation, Room};

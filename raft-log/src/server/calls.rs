@@ -272,6 +272,8 @@ impl RaftService for Service {
             log_bytes: core.log.bytes_after(covered),
             free_bytes: core.log.free_bytes().await / groups,
             has_damage: current.is_some_and(|it| it.lacks_data()),
+            space_bytes: crate::drive::space_bytes(&core).await,
+            stored_log_bytes: core.log.bytes(),
         }))
     }
 

@@ -21,7 +21,7 @@ use crate::snapshots::Stored;
 use crate::types::Role;
 
 /// Free disk space required after a snapshot has been received.
-const ROOM_LEFT: u64 = 64 << 10;
+pub const ROOM_LEFT: u64 = 64 << 10;
 /// A sender can vanish without closing the connection. Its partial file must not keep the room for
 /// the next snapshot. A live sender gives up sooner.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -124,6 +124,16 @@ impl Limits {
     }
 }
 
+/// Returns the size of this shard's files plus the free space, or 0 if that is unknown.
+pub async fn space_bytes(core: &Core) -> u64 {
+    let mut space = Space::default();
+    space.update(core).await;
+    match space.free_bytes {
+        0 => 0,
+        _ => space.available(),
+    }
+}
+
 /// The last measurement of the disk.
 #[derive(Default)]
 pub struct Space {

@@ -7,19 +7,23 @@
 //! 3. Just below the log's own limit, nothing is kept for other members, and proposals wait.
 //!
 //! None of this applies with attachments, which leave a reserve instead.
+//!
+//! Proposals also wait for the [room on a witness](super::witness_room).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::limits::{Limits, NEEDED, SLOW_MEMBER, Space};
 use super::room::{MARGIN_SEGMENTS, deadline, needed_bytes, pause};
+use super::witness_room::WitnessRoom;
 use super::{LOG_CHECK_INTERVAL, compaction_limit, purge, retain};
 use crate::group::{Core, SharedState};
 use crate::raft::Fence;
 
 /// How long the readers of a recalled snapshot get to close it.
 const RECALL_TIME: Duration = Duration::from_secs(1);
-/// How long proposals wait while no snapshot is being written.
+/// How long proposals wait while no snapshot is being written or sent to a witness.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 /// A snapshot that has not grown for this long may be waiting for its own writes to commit.
 const STALL: Duration = Duration::from_millis(250);
@@ -31,6 +35,8 @@ pub struct Pressure {
     log_max: AtomicU64,
     /// Whether the last snapshot failed, and one of the current size still does not fit.
     lacks_room: AtomicBool,
+    /// Whether a snapshot is being sent to the witnesses.
+    pub(super) is_sending: AtomicBool,
 }
 
 fn snapshot_bytes(core: &Core) -> u64 {
@@ -148,21 +154,25 @@ impl Pressure {
     }
 }
 
-/// Holds a leader's proposals back while the pressure is critical and a snapshot can end it.
+/// Holds a leader's proposals back while a disk is short of space and a snapshot can end that.
 #[derive(Default)]
 pub struct Throttle {
     unchecked_bytes: u64,
     /// The number of proposals that pass because the snapshot may contain their writes.
     exempt: usize,
-    /// The deadline of the current shortage, and the number of failed snapshots before it.
+    /// The deadline of the current shortage on this node, and the number of failed snapshots before
+    /// it.
     shortage: Option<(Instant, u64)>,
+    /// The same for the witnesses.
+    witness_shortage: Option<(Instant, u64)>,
+    witnesses: WitnessRoom,
 }
 
 impl Throttle {
     /// Waits until a proposal of `bytes` may be logged. `queued` counts the proposals behind it.
     pub async fn admit(
         &mut self,
-        core: &Core,
+        core: &Arc<Core>,
         fence: &Fence,
         bytes: u64,
         queued: impl Fn() -> usize,
@@ -175,33 +185,43 @@ impl Throttle {
         if self.unchecked_bytes < core.config.segment_bytes / CHECKS_PER_SEGMENT {
             return;
         }
-        self.unchecked_bytes = 0;
-        let (mut seen, mut since) = (None, Instant::now());
-        while core.compaction.pressure.is_critical(core).await {
+        self.witnesses
+            .on_logged(std::mem::take(&mut self.unchecked_bytes));
+        let pressure = &core.compaction.pressure;
+        let (mut seen, mut since, mut is_holding) = (None, Instant::now(), false);
+        loop {
+            let is_own = pressure.is_critical(core).await;
+            let is_remote = self.witnesses.is_exhausted(core, is_holding).await;
+            self.shortage.take_if(|_| !is_own);
+            self.witness_shortage.take_if(|_| !is_remote);
+            let shortage = match (is_own, is_remote) {
+                (true, _) => &mut self.shortage,
+                (false, true) => &mut self.witness_shortage,
+                (false, false) => return,
+            };
             let written = core.compaction.room.written_bytes(core).await;
             let (now, failures) = (
                 Instant::now(),
                 core.compaction.failures.load(Ordering::Relaxed),
             );
-            let (end, failed) = self
-                .shortage
-                .get_or_insert_with(|| (deadline(core), failures));
+            let (end, failed) = shortage.get_or_insert_with(|| (deadline(core), failures));
             if written != seen {
                 (seen, since) = (written, now);
             } else if written.is_some() && now >= since + STALL {
                 self.exempt = queued();
                 return;
+            } else if written.is_none() && !is_own && pressure.is_sending.load(Ordering::Relaxed) {
+                since = now;
             } else if now >= since + IDLE_MAX {
                 *end = now;
             }
-            let can_help =
-                now < *end && failures == *failed && !core.compaction.pressure.lacks_room();
+            let can_help = now < *end && failures == *failed && !pressure.lacks_room();
             // A successor must get the remaining proposals.
             let is_leaving = SharedState::lock(&core.shared).leaving.is_some();
             if !can_help || is_leaving || fence.is_broken() || !pause(core).await {
                 return;
             }
+            is_holding = true;
         }
-        self.shortage = None;
     }
 }

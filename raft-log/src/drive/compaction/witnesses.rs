@@ -7,6 +7,7 @@ use holdfast_proto::raft::SnapshotAdvice;
 use super::LOG_CHECK_INTERVAL;
 use super::limits::{Limits, Space, may_have_older_member};
 use super::peers::{Peer, ask_all};
+use super::witness_room::needs_snapshot;
 use crate::drive::leadership::leader_term;
 use crate::group::Core;
 use crate::net;
@@ -20,7 +21,7 @@ const QUERIES_PER_TARGET: u64 = 4;
 /// Returns whether a witness must get a snapshot while it still has space for one, and for the
 /// entries that are logged until it has arrived.
 fn is_short_of_space(core: &Core, witness: &SnapshotAdvice, stored: &Stored) -> bool {
-    if may_have_older_member(core) {
+    if may_have_older_member(core) || needs_snapshot(core, witness) {
         return true;
     }
     // The witness may not be asked again until the log has grown by its target size.
@@ -64,6 +65,8 @@ pub async fn send_to_witnesses(core: &Core, stored: &Stored) {
     if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
         return;
     }
+    let is_sending = &core.compaction.pressure.is_sending;
+    is_sending.store(true, Ordering::Relaxed);
     let witnesses = Peer::all(core, Role::Witness).into_iter();
     let given = witnesses.map(|it| send_to_witness(core, stored, metrics.vote, it));
     // Send concurrently: a transfer over a slow network takes hours and must not delay the other
@@ -73,6 +76,7 @@ pub async fn send_to_witnesses(core: &Core, stored: &Stored) {
         _ = futures_util::future::join_all(given) => {}
         () = until_needless(core, stored) => {}
     }
+    is_sending.store(false, Ordering::Relaxed);
 }
 
 /// Sends a snapshot to one witness, which stores it without installing it.

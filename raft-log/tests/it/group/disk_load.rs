@@ -344,6 +344,30 @@ fn pressure_makes_writes_wait_for_a_snapshot() {
 }
 
 #[test]
+fn pressure_makes_writes_wait_for_a_transfer_to_a_witness() {
+    run(async {
+        let cluster = small_segments();
+        let (a, witness, witness_disk) = without_replica(&cluster).await;
+        a.list.lock().unwrap().is_discarding = true;
+        a.group.set_log_bytes_max(DATA_BYTES as u64 / 8);
+        witness_disk.set_capacity(Some(DATA_BYTES as u64 * 5 / 2));
+        // The log's existing connection is not throttled.
+        let _relay = cluster.relay(2, 4 * DATA_BYTES).await;
+        for _ in 0..3 * 128 {
+            let (end, entry) = (a.applied_end(), vec![b'p'; DATA_BYTES / 128]);
+            a.group
+                .propose(a.leadership().unwrap(), entry.into())
+                .unwrap();
+            until("it is applied", LONG, || {
+                assert_eq!(witness.group.status().stalled, None);
+                a.applied_end() > end
+            })
+            .await;
+        }
+    });
+}
+
+#[test]
 fn pressure_aborts_a_transfer_only_at_the_limit_of_the_log() {
     run(async {
         let cluster = quarter_segments();
