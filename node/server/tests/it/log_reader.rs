@@ -176,6 +176,18 @@ fn committed_writes_are_read_with_their_times_on_any_data_node() {
     let end = second.end(start.shard);
     assert!(records_after(&mut client, end.at(0)) == records[1..]);
 
+    // One round trip carries several such writes, and the small ones between them.
+    let write = format!("SET large {}", &large[..1_100_000]);
+    let lines = ["SET small 1", &write].repeat(2);
+    lines.iter().for_each(|it| client.ok(it));
+    let request = Request::Read(Read {
+        bytes: 3 << 20,
+        ..Read::new(Start::At(end))
+    });
+    let batch = Batch::decode(call(&mut client, request).unwrap().into()).unwrap();
+    assert_eq!(batch.records.len(), lines.len());
+    let (end, records) = (batch.next, [records, batch.records].concat());
+
     let (quiet_since, last) = (now_ms(), info(&mut client).last);
     cluster.wait("a progress marker", |_| {
         read(&mut client, end).unwrap().complete_ms > Some(quiet_since)

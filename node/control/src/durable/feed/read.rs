@@ -1,6 +1,6 @@
 //! Turns committed entries into records.
 
-use super::admission::{READING_BYTES, admit};
+use super::admission::{READING_BYTES, admit, try_admit};
 use super::positions::{STEP_BYTES, rebuilt};
 use super::slots::{Span, outcome};
 use super::{Feed, Result, unreadable};
@@ -12,6 +12,7 @@ use holdfast_feed::{
 };
 use holdfast_raft_log::Committed;
 use holdfast_shard::entry::{self, Entry};
+use holdfast_shard::unit;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::pin::pin;
 use std::time::Duration;
@@ -19,12 +20,17 @@ use tokio::sync::SemaphorePermit;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
+/// Entries without a record are read but not sent, so only a fraction of their size counts. At full
+/// weight, a unit and its parts would halve what a distant reader receives per round trip.
+const SKIPPED_DIVISOR: usize = 4;
+
 /// What a read in progress holds of the readers' memory.
 struct Share<'a> {
     /// The read gives its permit up before it waits for anything else.
     permit: Option<SemaphorePermit<'a>>,
-    /// Whether the next entry ends a unit, so that the permit must be for a large read.
-    is_at_unit: bool,
+    /// Whether the read has reached a unit. Its permit is then that for large reads. It keeps that
+    /// to the end, since waiting for more memory could deadlock.
+    is_large: bool,
     /// The charge for the batch's records.
     charge: Charge,
 }
@@ -68,12 +74,12 @@ impl Feed {
             let last = self.applied()?;
             let mut share = Share {
                 permit: None,
-                is_at_unit: false,
+                is_large: false,
                 charge: self.pools.ordinary.charge(0),
             };
             while batch.next.index < last && budget > 0 {
                 if share.permit.is_none() {
-                    let pool = match share.is_at_unit {
+                    let pool = match share.is_large {
                         true => &self.pools.large,
                         false => &self.pools.ordinary,
                     };
@@ -123,11 +129,11 @@ impl Feed {
     ///
     /// The log may begin in the middle of a unit. With `may_skip`, the batch restarts after that
     /// unit instead of failing.
-    async fn step(
-        &self,
+    async fn step<'a>(
+        &'a self,
         batch: &mut Batch,
         span: &mut Span,
-        share: &mut Share<'_>,
+        share: &mut Share<'a>,
         last: u64,
         mut budget: u64,
         may_skip: bool,
@@ -144,16 +150,20 @@ impl Feed {
         );
         for entry in entries {
             let decoded = self.decode(&entry)?;
-            let is_unit = matches!(
-                decoded.as_ref().map(|it| &it.body),
-                Some(entry::Body::Unit { .. })
-            );
-            if is_unit && !share.is_at_unit {
-                // The wait for a large read can be long. Release the entries and deliver the
-                // records first, unless the batch may have to restart after the unit.
-                (share.permit, share.is_at_unit) = (None, true);
-                let continues = may_skip || batch.records.is_empty();
-                return Ok(if continues { budget } else { 0 });
+            let mut may_defer = false;
+            if let Some(entry::Body::Unit { pieces, .. }) = decoded.as_ref().map(|it| &it.body) {
+                // A unit that takes long, has to wait or fails is left to the next batch, unless
+                // this one is empty or may have to restart after the unit.
+                may_defer = !may_skip && !batch.records.is_empty();
+                if may_defer && unit::len_of(pieces) > READ_BYTES_MAX {
+                    return Ok(0);
+                }
+                if !std::mem::replace(&mut share.is_large, true) {
+                    share.permit = try_admit(&self.pools.large);
+                }
+                if share.permit.is_none() {
+                    return Ok(if may_defer { 0 } else { budget });
+                }
             }
             let note = decoded.as_ref().and_then(|it| clock_note(entry.index, it));
             let record = match self.record(&entry, decoded, &span.slots, share).await {
@@ -164,6 +174,7 @@ impl Feed {
                     batch.slots = span.slots.clone();
                     None
                 }
+                Err(_) if may_defer => return Ok(0),
                 record => record?,
             };
             let bytes = match record.as_ref().map(|it| &it.body) {
@@ -183,7 +194,7 @@ impl Feed {
                 }
                 // A read that may skip has to find out where the log really begins.
                 None if may_skip => 0,
-                None => payload_bytes(&entry),
+                None => payload_bytes(&entry) / SKIPPED_DIVISOR,
             };
             let note = note.filter(|it| record.is_some() || it.jumped_from_ms.is_some());
             batch.clocks.extend(note);
@@ -191,11 +202,7 @@ impl Feed {
             batch.next = self.position(entry.id());
             span.to = span.to.max(entry.index);
             budget = budget.saturating_sub((bytes + Record::HEADER_BYTES) as u64);
-            if is_unit {
-                (share.permit, share.is_at_unit) = (None, false);
-                // A unit ends the batch, since waiting for more memory could now deadlock.
-                return Ok(if batch.records.is_empty() { budget } else { 0 });
-            } else if budget == 0 {
+            if budget == 0 {
                 break;
             }
         }
