@@ -3,20 +3,22 @@
 
 use super::client::DATA_TIMEOUT;
 use super::{Client, Failure, Link, POLL, RETRY, slots};
+use crate::durable::feed::FETCH_WINDOW;
 use crate::sync_files::Pieces;
 use futures_util::future::try_join;
 use holdfast_executor::persistence::{LoadRequest, RdbIn};
 use holdfast_executor::replication::replica::Taken;
 use holdfast_executor::requests::{BeginCopy, CopyPiece};
-use holdfast_feed::{FETCH_BYTES, FeedError, Malformed, Position, Request, Snapshot, Which};
+use holdfast_feed::{
+    FETCH_BYTES, FeedError, Malformed, PIN_MS, Position, Request, Snapshot, Which,
+};
 use holdfast_standby::Role;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-/// The number of requests in flight, which allows about 100 MB/s at a round trip of 70 ms.
-const WINDOW: u64 = 8;
-/// How long an interrupted download waits for its node, which alone has the snapshot.
+/// How long an interrupted download waits for its node, which alone has the snapshot, if the source
+/// has another leader. Otherwise starting again cannot help, and it waits while the pin may last.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Copies the node at `address`, and returns the position from which its log continues.
@@ -48,7 +50,6 @@ pub(super) async fn run(
         snapshot: &snapshot,
         pieces,
         offset: 0,
-        window: WINDOW,
     };
     try_join(download.run(link, address), log(link, session, input)).await?;
     info!("The copy of the source is complete");
@@ -81,7 +82,6 @@ struct Download<'a> {
     pieces: Pieces,
     /// How much the decoder has received.
     offset: u64,
-    window: u64,
 }
 
 impl Download<'_> {
@@ -92,10 +92,12 @@ impl Download<'_> {
             if self.offset > progress.0 {
                 progress = (self.offset, Instant::now());
             }
+            let limit = match link.leader().await == address {
+                true => Duration::from_millis(PIN_MS),
+                false => RESUME_TIMEOUT,
+            };
             match result {
-                Err(Failure::Unreachable(_) | Failure::Tls(_))
-                    if progress.1.elapsed() < RESUME_TIMEOUT =>
-                {
+                Err(Failure::Unreachable(_) | Failure::Tls(_)) if progress.1.elapsed() < limit => {
                     sleep(4 * RETRY).await
                 }
                 result => result?,
@@ -105,15 +107,12 @@ impl Download<'_> {
     }
 
     /// Fetches as much as is possible on one connection.
-    ///
-    /// A tiered source produces the file sequentially, and has to start over if a request goes back.
-    /// So requests are pipelined only once it has reached the offset, and while its replies are full.
     async fn fetch(&mut self, mut client: Client) -> Result<(), Failure> {
         let Snapshot { id, len, .. } = *self.snapshot;
-        let (mut in_flight, mut window) = (0, 1);
+        let mut in_flight = 0;
         client.timeout = DATA_TIMEOUT;
         while self.offset < len {
-            while in_flight < window && self.offset + in_flight * FETCH_BYTES < len {
+            while in_flight < FETCH_WINDOW && self.offset + in_flight * FETCH_BYTES < len {
                 let offset = self.offset + in_flight * FETCH_BYTES;
                 client.send(&Request::Fetch { id, offset }.words()).await?;
                 in_flight += 1;
@@ -128,16 +127,13 @@ impl Download<'_> {
                 Ok(piece) if piece.is_empty() => return Err(Malformed("snapshot length").into()),
                 piece => piece?,
             };
+            // After a short reply from a slow, tiered source, the later ones leave a gap.
             let is_short = (piece.len() as u64) < FETCH_BYTES;
             self.offset += piece.len() as u64;
-            if is_short {
-                self.window = 1;
-            }
             // A decoder that stops reports its own error.
             if self.pieces.send(piece.into()).await.is_err() || (is_short && in_flight > 0) {
                 return Ok(());
             }
-            window = self.window;
         }
         // The pin also expires by itself.
         let _ = client.call(&Request::Release { id }.words()).await;

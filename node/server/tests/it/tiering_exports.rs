@@ -311,13 +311,14 @@ fn a_key_file_is_served_and_exported_as_standard_rdb() {
     let mut cluster = Cluster::steady();
     let node = server(&mut cluster, &[TIERED, DURABLE]);
     let mut client = cluster.client(node);
-    fill(&mut client, 10_000);
+    fill(&mut client, 35_000);
     spill(&mut client);
     client.ok("SET resident value");
     let (digest, last) = (client.ask("DEBUG DIGEST"), info(&mut client).last.index);
     let snapshot = pin(&mut client, Which::Since(last));
     let id = snapshot.id;
-    let parts = [2 * FETCH_BYTES, 5, 5].map(|offset| {
+    // The node keeps the output for the second offset, and has to start again for the third.
+    let parts = [9 * FETCH_BYTES, 2 * FETCH_BYTES, 5, 5].map(|offset| {
         (
             offset as usize,
             call(&mut client, Request::Fetch { id, offset }).unwrap(),

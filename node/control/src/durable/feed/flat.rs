@@ -1,10 +1,10 @@
 //! Serves a key file and its segments as one standard RDB file, which is never stored.
 //!
 //! Its length is computed by scanning the key file. Its bytes are produced on demand,
-//! and from the start again if the reader goes back by more than one request.
+//! and from the start again if the reader goes back by more than [`FETCH_WINDOW`] requests.
 
 use super::snapshots::Mask;
-use super::{Feed, Result, WAIT, try_again};
+use super::{FETCH_WINDOW, Feed, Result, WAIT, try_again};
 use crate::blocking::run_blocking;
 use holdfast_engine::repair::lost_segment;
 use holdfast_engine::tier::SegmentInfo;
@@ -53,12 +53,13 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Produces about one reply's worth of output, and drops what precedes `offset`.
+    /// Produces about one reply's worth of output, and drops what precedes the window.
     fn advance(&mut self, offset: u64) -> io::Result<()> {
         let until = self.end.min(offset) + FETCH_BYTES;
+        let kept = offset.saturating_sub(FETCH_WINDOW * FETCH_BYTES);
         loop {
             while let Some(len) = self.pieces.front().map(|it| it.len() as u64)
-                && self.start + len <= offset
+                && self.start + len <= kept
             {
                 self.start += len;
                 self.pieces.pop_front();

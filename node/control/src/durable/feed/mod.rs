@@ -34,6 +34,9 @@ use tokio::time::{sleep, timeout};
 /// How long a request waits for this node to catch up, or for a commit, before `TRYAGAIN`.
 const WAIT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(10);
+/// How many fetches a reader may have in flight, and can repeat cheaply. This allows about 100 MB/s
+/// at a round trip of 70 ms.
+pub(crate) const FETCH_WINDOW: u64 = 8;
 
 type Result<T> = std::result::Result<T, FeedError>;
 
