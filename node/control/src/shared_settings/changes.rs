@@ -113,7 +113,11 @@ impl Replicator {
     }
 
     /// Takes the values of a standby's source through one turn. It must not be cancelled.
-    pub async fn follow(self: Arc<Self>, text: String) -> Result<(), String> {
+    pub async fn follow(
+        self: Arc<Self>,
+        text: String,
+        equal_ms: Option<u64>,
+    ) -> Result<(), String> {
         let view = self.links.settings_view();
         if !view.is_enabled {
             return Err("this node has 'replicate-settings no'".into());
@@ -126,7 +130,11 @@ impl Replicator {
         let drafting = self.drafting.lock().await;
         let gone = |it: ExecutorGone| it.to_string();
         self.executor.run(DraftUpkeep(keys)).await.map_err(gone)?;
-        let result = self.executor.run(DraftFollowed(text)).await.map_err(gone)?;
+        let result = self
+            .executor
+            .run(DraftFollowed(text, equal_ms))
+            .await
+            .map_err(gone)?;
         if !self.commit_draft(turn).await.map_err(gone)? {
             return Err("the change was not committed in time".into());
         }

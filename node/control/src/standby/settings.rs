@@ -15,15 +15,18 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// Never returns.
 pub(super) async fn follow(link: &Link) {
+    let mut equal_ms = None;
     loop {
         // The exchange of reports shows failures of the connection.
-        let _ = poll(link).await;
+        let _ = poll(link, &mut equal_ms).await;
         sleep(INTERVAL).await;
     }
 }
 
 /// Returns when this shard does not order its site's settings, or the peer is no longer the leader.
-async fn poll(link: &Link) -> Result<(), Failure> {
+///
+/// `equal_ms` is the executor's last monotonic time at which the source had this site's values.
+async fn poll(link: &Link, equal_ms: &mut Option<u64>) -> Result<(), Failure> {
     let ordering = || link.replicator.clone().filter(|it| it.leads_first_shard());
     let (mut client, mut attempted) = (None::<Client>, None);
     while let Some(replicator) = ordering() {
@@ -31,6 +34,7 @@ async fn poll(link: &Link) -> Result<(), Failure> {
             Some(client) => client,
             None => client.insert(link.connect().await?),
         };
+        let asked_ms = link.executor.read(|ex| ex.core.now.mono_ms()).await?;
         let source = Report::decode(&client.call(&Request::Status.to_args()).await?)?;
         let own = link
             .executor
@@ -43,13 +47,14 @@ async fn poll(link: &Link) -> Result<(), Failure> {
         match source.settings_digest.zip(own.settings_digest) {
             None => {}
             Some((theirs, ours)) if theirs == ours => {
-                attempted = None;
+                (attempted, *equal_ms) = (None, Some(asked_ms));
                 link.executor.run(NoteFollowProblem(None)).await?;
             }
             Some(digests) => {
                 let text = client.call(&Request::Settings.to_args()).await?;
+                let text = String::from_utf8_lossy(&text).into();
                 // A separate task concludes the draft even if the link ends.
-                let taking = spawn(replicator.follow(String::from_utf8_lossy(&text).into()));
+                let taking = spawn(replicator.follow(text, *equal_ms));
                 let error = taking.await.map_err(Failure::other)?.err();
                 // A first attempt can fail because of a failover, or a move of slot 0.
                 if attempted.replace(digests.1) == Some(digests.1) {

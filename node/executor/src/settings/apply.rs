@@ -57,6 +57,7 @@ pub(crate) fn restore_settings(ex: &mut Executor, feed: Arc<Feed>, mut state: St
 pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received) {
     let old = ex.shared_settings.state.map.clone();
     let (is_far_behind, mut is_applied) = (old.is_far_behind(&map), false);
+    let backdated_ms = ex.shared_settings.drafts.backdating_of(&map);
     let keys = match map.order() {
         None if !old.is_ordered() => merged::receive(ex, &map),
         Some(order) if copies::accepts(ex, order) => {
@@ -82,7 +83,10 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
         }
         news.was_deleted |= matches!(Revoked::decode(entry), Some((_, Revoked::User)));
         let age_ms = ages.get(key).and_then(|it| i64::try_from(*it).ok());
-        let at_ms = age_ms.map_or(LONG_AGO, |it| now_ms - it);
+        let at_ms = backdated_ms.unwrap_or(age_ms.map_or(LONG_AGO, |it| now_ms - it));
+        if backdated_ms.is_some() {
+            close_late_logins(&mut ex.core, &mut ex.access, name, at_ms);
+        }
         shared.revoked_at.insert(key.clone(), at_ms);
         news.revoked_at_ms = Some(at_ms.min(news.revoked_at_ms.unwrap_or(i64::MAX)));
     }

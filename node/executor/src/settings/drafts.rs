@@ -36,6 +36,8 @@ pub(super) struct Draft {
     /// The clients that have removed their own access, and are closed after their replies.
     leaving: BTreeSet<ConnId>,
     began_ms: i64,
+    /// The monotonic time from which the revocations count, if that precedes the commit.
+    pub backdated_ms: Option<i64>,
 }
 
 #[derive(Default)]
@@ -57,6 +59,12 @@ impl Drafts {
     /// Returns the map on which the next change builds.
     pub fn latest<'a>(&'a self, committed: &'a Map) -> &'a Map {
         self.newest_first().next().map_or(committed, |it| &it.map)
+    }
+
+    /// Returns [`Draft::backdated_ms`] if `next` is the proposed draft.
+    pub fn backdating_of(&self, next: &Map) -> Option<i64> {
+        let draft = self.proposed.as_ref()?;
+        (draft.backdated_ms).filter(|_| draft.map.order() == next.order())
     }
 
     pub fn has_changed(&self, key: &[u8]) -> bool {

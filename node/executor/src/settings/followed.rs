@@ -7,7 +7,7 @@
 use super::apply::replicated_directive;
 use super::changes::{record_user, revoke_removed_nodes};
 use super::config_command::set_directives;
-use super::{Entry, Map, Rules, Subject, UserChange, Verb};
+use super::{Entry, LONG_AGO, Map, Rules, Subject, UserChange, Verb};
 use super::{drafts, shared_directives, user_key, values_of};
 use crate::executor::Executor;
 use holdfast_acl::{PasswordHash, User};
@@ -124,7 +124,10 @@ pub(crate) fn followed_text(ex: &Executor) -> Option<String> {
 
 /// Drafts the differences from the source's [`followed_text`]. A value that this site cannot take
 /// is an error, but does not hold back the others.
-pub(super) fn draft(ex: &mut Executor, text: &str) -> Result<(), String> {
+///
+/// The source may have revoked access at any time since `equal_ms`, so the logins since then are
+/// [late](super::late_logins).
+pub(super) fn draft(ex: &mut Executor, text: &str, equal_ms: Option<u64>) -> Result<(), String> {
     let wanted = Map::decode(text.lines()).filter(|it| it.value(b"user default").is_some());
     let mut wanted = wanted.ok_or("the source has sent malformed settings")?;
     if !ex.shared_settings.is_following || !ex.shared_settings.state.map.is_ordered() {
@@ -154,6 +157,7 @@ pub(super) fn draft(ex: &mut Executor, text: &str) -> Result<(), String> {
     }
     if changes > 0 {
         revoke_removed_nodes(ex);
+        drafts::open(ex).backdated_ms = Some(equal_ms.map_or(LONG_AGO, |it| it as i64));
     }
     ex.hide_drafts();
     result

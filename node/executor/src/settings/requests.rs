@@ -24,7 +24,10 @@ requests! { ex:
     LogSettings(proposal: Proposal) -> Option<oneshot::Receiver<()>> { super::log::propose(ex, proposal) }
     DraftUpkeep(keys: Vec<(NodeId, Vec<u8>)>) -> () { super::upkeep::perform(ex, keys) }
     SetFollowing(is_following: bool) -> () { super::followed::set_following(ex, is_following) }
-    DraftFollowed(text: String) -> Result<(), String> { super::followed::draft(ex, &text) }
+    /// `equal_ms` is the last known monotonic time at which the source had this site's values.
+    DraftFollowed(text: String, equal_ms: Option<u64>) -> Result<(), String> {
+        super::followed::draft(ex, &text, equal_ms)
+    }
     NoteFollowProblem(why: Option<String>) -> () { super::followed::note_problem(ex, why) }
     IsTiered() -> bool { ex.core.config.yes("ext-storage-enabled") || ex.core.engine.has_cold() }
     /// Returns `None` if replicated changes do not apply to this node.

@@ -2,9 +2,10 @@
 
 use super::drafts::{commit, receive};
 use super::{Server, attach};
+use crate::connection::Close;
 use crate::mailbox::Ask;
 use crate::requests::{ConcludeDraft, DraftFollowed, ProposeDraft, SetFollowing};
-use crate::settings::{Feed, execute_change, followed_digest, followed_text};
+use crate::settings::{Feed, Received, execute_change, followed_digest, followed_text};
 use std::sync::Arc;
 
 fn site(node_user: &str, commands: &[&str]) -> (Server, Arc<Feed>) {
@@ -21,10 +22,18 @@ fn site(node_user: &str, commands: &[&str]) -> (Server, Arc<Feed>) {
 
 /// Runs one round, after which the digests must be equal exactly if it has succeeded.
 fn follow(source: &Server, standby: &mut Server) -> Result<(), String> {
+    follow_since(source, standby, None)
+}
+
+fn follow_since(
+    source: &Server,
+    standby: &mut Server,
+    equal_ms: Option<u64>,
+) -> Result<(), String> {
     let (source, ex) = (&source.nodes[0].t.ex, &mut standby.nodes[0].t.ex);
     assert_ne!(followed_digest(ex), followed_digest(source));
     SetFollowing(true).execute(ex);
-    let result = DraftFollowed(followed_text(source).expect("settled")).execute(ex);
+    let result = DraftFollowed(followed_text(source).expect("settled"), equal_ms).execute(ex);
     ProposeDraft().execute(ex).expect("a draft");
     assert_eq!(followed_digest(ex), None);
     ConcludeDraft(true).execute(ex);
@@ -92,6 +101,33 @@ fn both_sites_tell_a_new_user_from_a_changed_one() {
         assert_eq!(follow(&source, &mut standby), Ok(()));
         assert_eq!(shop(&standby).0 != before, is_new);
         assert_eq!(shop(&standby).1, shop(&source).1);
+    }
+}
+
+#[test]
+fn a_revocation_ends_the_logins_since_the_sites_were_last_equal() {
+    let create = "ACL SETUSER shop on >old >new";
+    let (source, _) = site("", &[create, "ACL SETUSER shop <old"]);
+    for is_known in [true, false] {
+        let (mut standby, feed) = site("", &[create]);
+        let t = &mut standby.nodes[0].t;
+        let [(early, equal_ms), (late, _), (valid, _)] = ["old", "old", "new"].map(|password| {
+            let id = t.connect();
+            t.send(id, &format!("AUTH shop {password}\n"));
+            assert_eq!(t.read(id), "+OK\n");
+            t.pass(100);
+            (id, t.now.mono_ms() - 50)
+        });
+        let equal_ms = is_known.then_some(equal_ms);
+        assert_eq!(follow_since(&source, &mut standby, equal_ms), Ok(()));
+        let conns = &standby.nodes[0].t.ex.core.conns;
+        let is_open = |id| conns.get(id).is_some_and(|it| it.close != Close::Now);
+        assert_eq!([early, late, valid].map(is_open), [is_known, false, true]);
+
+        // The site's other nodes receive the same time.
+        let message = feed.latest().message(std::time::Instant::now());
+        let ages = Received::decode(message.lines()).expect("a map").ages;
+        assert!(ages.values().all(|it| *it >= 250) && ages.is_empty() != is_known);
     }
 }
 
