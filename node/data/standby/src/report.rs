@@ -55,4 +55,6 @@ pub struct Report {
     pub settings_digest: Option<u64>,
     /// The client addresses of the shard's data nodes, as `HOST:PORT`.
     pub addresses: Vec<String>,
+    /// Changes whenever the node's script cache is flushed.
+    pub script_flush: u64,
 }

@@ -170,7 +170,7 @@ structs! {
     Problem { kind, text }
     Report {
         shard, is_leader, pairing, applied, lag_ms, problem, has_open_moves, slots, has_data,
-        is_resetting, is_finalized, is_replicating, settings_digest, addresses
+        is_resetting, is_finalized, is_replicating, settings_digest, addresses, script_flush
     }
 }
 

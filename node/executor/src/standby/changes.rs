@@ -138,6 +138,14 @@ fn propose(ex: &mut Executor, change: Change) -> Result<ChangeId, Refusal> {
         _ => {}
     }
     let was_standby = ex.core.is_standby();
+    // External replicas outlast a demotion, because the switchover may be cancelled.
+    let ends_stream = matches!(
+        change.action,
+        Action::Follow { .. }
+            | Action::Reset { .. }
+            | Action::Fence { .. }
+            | Action::FenceDemoted { .. }
+    );
     let journal = ex
         .core
         .shard
@@ -147,15 +155,12 @@ fn propose(ex: &mut Executor, change: Change) -> Result<ChangeId, Refusal> {
     let (id, proposal) = journal.replica_mut().propose_change(change)?;
     journal.send(proposal);
     on_log_change(ex);
+    if ends_stream {
+        ex.break_stream();
+    }
     if ex.core.is_standby() && !was_standby {
-        stop_writes(ex);
+        // Unlike parked commands and large writes, these would not pass the checks again.
+        blocking::rerun_blocked(ex, |_| true);
     }
     Ok(id)
-}
-
-/// Ends the writers that do not pass the pipeline's checks again. Parked commands and large writes
-/// do.
-fn stop_writes(ex: &mut Executor) {
-    ex.break_stream();
-    blocking::rerun_blocked(ex, |_| true);
 }

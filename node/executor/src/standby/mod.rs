@@ -38,6 +38,8 @@ pub(crate) struct Standby {
     changes: changes::Changes,
     pub mirror: mirror::Mirror,
     peer: peer::Peer,
+    /// The peer's last reported `script_flush`. Unlike `peer`, it outlasts a change of roles.
+    peer_script_flush: u64,
     kept_slots: Option<reset::KeptSlots>,
     leading: watch::Sender<Option<Leading>>,
     /// The committed role, including a mirror's progress.

@@ -93,6 +93,11 @@ pub(super) fn on_report(ex: &mut Executor, report: Report) {
             }),
         };
         peer.reported_problem = problem.map(|it| (it, now_ms));
+        // Scripts are not in the log. A former source still has those that proxies gave it.
+        let known = std::mem::replace(&mut ex.standby.peer_script_flush, report.script_flush);
+        if known != report.script_flush && own.role.is_mirror() && !theirs.role.is_mirror() {
+            drop(ex.scripts.forget_scripts());
+        }
     }
     if let Some(change) = own.react(theirs) {
         submit(ex, change, Waiter::Nobody);

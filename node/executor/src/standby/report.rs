@@ -91,6 +91,7 @@ pub(crate) fn report(ex: &Executor, reach: Option<Reach>) -> Result<Report, &'st
         settings_digest: crate::settings::followed_digest(ex)
             .map(|it| it ^ u64::from(core.settings.mode.is_cluster())),
         addresses: addresses.collect(),
+        script_flush: ex.scripts.cache.epochs().flushed,
     })
 }
 

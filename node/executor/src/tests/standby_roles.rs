@@ -2,10 +2,11 @@
 
 use super::Test;
 use super::logged::ask;
-use crate::connection::ConnId;
+use crate::connection::{Close, ConnId};
 use crate::durability::{apply_committed, take_leadership};
 use crate::journal::mock_group::{Group, ME};
 use crate::journal::quorum::QuorumJournal;
+use crate::replication::primary::Stage;
 use crate::requests::{NotePeerReport, ReportStandby};
 use holdfast_feed::{Position, Tag};
 use holdfast_ids::ShardId;
@@ -39,6 +40,7 @@ struct Site {
     admin: ConnId,
     term: u64,
     index: u64,
+    peer_script_flush: u64,
 }
 
 impl Site {
@@ -56,6 +58,7 @@ impl Site {
             admin,
             term: 0,
             index: 0,
+            peer_script_flush: 0,
         };
         site.elect();
         site
@@ -139,8 +142,16 @@ impl Site {
         self.t.request(ReportStandby()).unwrap()
     }
 
+    /// Completes a switchover that this site has not cancelled.
+    fn follow(&mut self) {
+        let generation = self.t.ex.core.pairing().unwrap().generation + 1;
+        let since = Position::after(PEER, 1, Tag(0));
+        assert_eq!(self.change(Action::Follow { generation, since }), "+OK\n");
+    }
+
     fn receive_report(&mut self, generation: u64, role: Role) {
         let mut report = self.report();
+        report.script_flush = self.peer_script_flush;
         let pairing = report.pairing.as_mut().unwrap();
         (report.shard, pairing.peer) = (PEER, OWN);
         (pairing.generation, pairing.role) = (generation, role);
@@ -188,6 +199,43 @@ fn a_lost_demotion_fails_and_writes_continue() {
     site.elect();
     assert!(site.run("").starts_with("-TRYAGAIN"));
     assert_eq!(site.run("SET k v\n"), "+OK\n");
+}
+
+#[test]
+fn external_replicas_stay_until_the_switchover_is_decided() {
+    let mut site = Site::source();
+    let replica = site.t.connect();
+    site.t.ex.replicas.handshake(replica).stage = Stage::Online;
+    let is_served = |site: &mut Site| {
+        site.t.drive(3, 100);
+        (site.t.ex.core.conns.get(replica)).is_some_and(|it| it.close != Close::Now)
+    };
+    assert!(is_served(&mut site));
+    for action in [Action::Demote, Action::Resume, Action::Demote] {
+        assert_eq!(site.change(action), "+OK\n");
+        assert!(is_served(&mut site));
+    }
+    site.follow();
+    assert!(!is_served(&mut site));
+}
+
+#[test]
+fn a_mirror_repeats_the_script_flushes_of_its_source() {
+    let mut site = Site::source();
+    site.run("SCRIPT LOAD return(1)\n");
+    let has_script = |site: &mut Site, generation, role, flush| {
+        site.peer_script_flush = flush;
+        site.receive_report(generation, role);
+        site.run("SCRIPT EXISTS 930269f31393d0be681588b6ab08dccee7d6bb67\n") == "*1\n:1\n"
+    };
+    assert!(has_script(&mut site, 1, Role::Mirror(Progress::Copying), 7));
+    let source = site.report().pairing.unwrap().role;
+    site.change(Action::Demote);
+    site.follow();
+    assert!(has_script(&mut site, 2, source, 7));
+    let before = site.report().script_flush;
+    assert!(!has_script(&mut site, 2, source, 8));
+    assert_ne!(site.report().script_flush, before);
 }
 
 #[test]
