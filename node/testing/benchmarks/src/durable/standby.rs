@@ -1,7 +1,7 @@
 //! A durable server and its standby, which reach each other through delaying relays.
 
 use std::process::{Command, Stdio};
-use std::thread::sleep;
+use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use super::{ROUNDS, rates, relay, wait};
@@ -17,8 +17,8 @@ use holdfast_bench::plan::Plan;
 
 const ROUND_TRIP: Duration = Duration::from_millis(70);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
-/// The size of a value in `transfer`.
-const VALUE_BYTES: u64 = 10_000;
+/// How much `transfer` writes before it waits for the replies.
+const PIPELINE_BYTES: u64 = 8_000_000;
 
 struct Site {
     cluster: Cluster,
@@ -70,16 +70,18 @@ fn run_tool(arguments: &[&str]) {
     assert!(status.success(), "holdfast standby {arguments:?}: {status}");
 }
 
+fn addresses(sites: &[Site; 2]) -> [&str; 2] {
+    sites.each_ref().map(|it| it.address.as_str())
+}
+
+fn create([from, to]: &[&str; 2]) {
+    run_tool(&["create", "--from", from, "--to", to]);
+}
+
 /// Returns a source and its standby.
 fn start_pair() -> [Site; 2] {
     let sites = [Site::start(), Site::start()];
-    run_tool(&[
-        "create",
-        "--from",
-        &sites[0].address,
-        "--to",
-        &sites[1].address,
-    ]);
+    create(&addresses(&sites));
     catch_up(&sites);
     sites
 }
@@ -140,26 +142,45 @@ pub fn lag(report: &mut Report) {
     );
 }
 
-pub fn transfer(report: &mut Report) {
-    let method = "Pipelined writes, until each site has them all, at a round trip of 70 ms.";
-    report.table("Transfer to a standby", method, &["standby", "source"]);
-    let (sites, bytes) = (start_pair(), scaled(500_000_000));
-    let values: Vec<_> = (0..1000)
-        .map(|seed| data_sets::text(seed, VALUE_BYTES as usize))
-        .collect();
-    let (begin, relayed) = (Instant::now(), relay::bytes());
-    let writes = (0..bytes / VALUE_BYTES).zip(values.iter().cycle());
-    pipe::send_all(sites[0].port, 500, writes, |pipe, (n, value)| {
-        pipe.push(&[b"SET", data_sets::key(n % 1000).as_bytes(), value]);
+/// Writes `bytes` in values of `len`, which cycle through `keys`.
+fn fill(port: u16, bytes: u64, len: u64, keys: u64) {
+    let depth = PIPELINE_BYTES / len;
+    let values = Vec::from_iter((0..depth).map(|seed| data_sets::text(seed, len as usize)));
+    let writes = (0..bytes.div_ceil(len)).zip(values.iter().cycle());
+    pipe::send_all(port, depth as usize, writes, |pipe, (n, value)| {
+        pipe.push(&[b"SET", data_sets::key(n % keys).as_bytes(), value]);
     });
-    let committed = begin.elapsed();
-    catch_up(&sites);
-    let rates = [begin.elapsed(), committed].map(|it| bytes as f64 / 1e6 / it.as_secs_f64());
-    assert!(
-        relay::bytes() - relayed >= bytes,
-        "the link bypasses the relays"
-    );
-    report.row("values of 10 kB", Metric("throughput", "MB/s"), &rates);
+}
+
+pub fn transfer(report: &mut Report) {
+    let method = "Pipelined writes, until each site has them all, at a round trip of 70 ms. The \
+        first copy counts from its first megabyte.";
+    report.table("Transfer to a standby", method, &["standby", "source"]);
+    let (sites, bytes) = ([Site::start(), Site::start()], scaled(500_000_000));
+    let rate = |bytes, begin: Instant| bytes as f64 / 1e6 / begin.elapsed().as_secs_f64();
+    let metric = Metric("throughput", "MB/s");
+    fill(sites[0].port, bytes / 2, 10_000, u64::MAX);
+    let (before, addresses) = (relay::bytes(), addresses(&sites));
+    scope(|scope| {
+        scope.spawn(|| create(&addresses));
+        wait("the copy", || {
+            (relay::bytes() > before + 1_000_000).then_some(())
+        });
+        let begin = Instant::now();
+        catch_up(&sites);
+        report.row("first copy", metric, &[rate(bytes / 2, begin)]);
+    });
+    for (case, len) in [("values of 10 kB", 10_000), ("values of 2 MB", 2_000_000)] {
+        let (begin, relayed) = (Instant::now(), relay::bytes());
+        fill(sites[0].port, bytes, len, PIPELINE_BYTES / len);
+        let committed = rate(bytes, begin);
+        catch_up(&sites);
+        assert!(
+            relay::bytes() - relayed >= bytes,
+            "the link bypasses the relays"
+        );
+        report.row(case, metric, &[rate(bytes, begin), committed]);
+    }
 }
 
 pub fn latency(report: &mut Report) {
@@ -186,7 +207,7 @@ pub fn switchover(report: &mut Report) {
     let method = "The slowest write through a proxy. The sites and the tool are 70 ms apart.";
     report.table("Switchover", method, &["Holdfast"]);
     let sites = start_pair();
-    let [first, second] = sites.each_ref().map(|it| it.address.clone());
+    let [first, second] = addresses(&sites).map(String::from);
     let (_proxy, port) = rates::start_proxy(&[first, "--standby".into(), second]);
     let increment = |out: &mut Vec<u8>, _| encode(out, &[b"INCR", b"count"]);
     let writer = [Probe {
