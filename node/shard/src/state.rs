@@ -68,6 +68,17 @@ pub struct Metadata {
 }
 
 impl Metadata {
+    /// Returns the time of the entry's writes. On a mirror, the source committed them earlier.
+    pub fn write_time_ms(&self) -> Option<u64> {
+        match self.mirrored {
+            Some(Progress::At {
+                complete_ms: source_ms @ 1..,
+                ..
+            }) => self.time_ms.min(Some(source_ms)),
+            _ => self.time_ms,
+        }
+    }
+
     /// The format level that a reader needs for the fields that are present.
     pub(crate) fn level(&self) -> Level {
         let Metadata {

@@ -62,8 +62,15 @@ impl Control {
                 .handover
                 .begin_shutdown(self.shards.own_group().cloned(), self.env.settings.cluster),
             (ToControl::Report(to), _) => self.reporter().report(to),
-            (ToControl::Log(token, request, pools), _) => {
-                spawn(serve_command(executor, shard(), pools, token, *request));
+            (ToControl::Log(token, request, pools, is_mirror), _) => {
+                spawn(serve_command(
+                    executor,
+                    shard(),
+                    pools,
+                    token,
+                    *request,
+                    is_mirror,
+                ));
             }
             (ToControl::Standby(token, (address, is_tls)), _) => {
                 let tls = self.env.settings.credentials.tls.clone();

@@ -135,7 +135,7 @@ impl Download<'_> {
                 return Ok(());
             }
         }
-        // The pin also expires by itself.
+        // If this fails, the pin expires.
         let _ = client.call(&Request::Release { id }.words()).await;
         Ok(())
     }

@@ -14,6 +14,8 @@ pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Some("NOPERM The log reveals all keys, so this user also needs permission for PSYNC")
     } else if !ex.core.settings.mode.is_durable() || ex.core.config.yes("witness") {
         Some("NOLOG Only a data node with 'durability quorum' has a log to read")
+    } else if ex.core.is_standby_incomplete() {
+        Some(crate::texts::STANDBY_LOADING)
     } else {
         journal.refusal(false)
     };
@@ -29,21 +31,14 @@ pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             };
             ex.core.reply_error(id, error);
         }
-        (None, Ok(Request::Snapshot(_))) if ex.core.is_standby_incomplete() => {
-            ex.core.reply_error(id, crate::texts::STANDBY_LOADING);
-        }
-        // A backup would claim to cover the present.
-        (None, Ok(Request::Read(_))) if !is_link && ex.standby.is_behind(&ex.core) => {
-            let error = "TRYAGAIN This standby is not up to date. See 'holdfast status'";
-            ex.core.reply_error(id, error);
-        }
         (None, Ok(request)) => {
             ex.log_memory.release_sent();
             let pools = ex.log_memory.archive.clone();
+            let is_mirror = ex.core.pairing().is_some_and(|it| it.role.is_mirror());
             let token = ex.core.await_answer(id);
             ex.core
                 .control
-                .send(ToControl::Log(token, Box::new(request), pools));
+                .send(ToControl::Log(token, Box::new(request), pools, is_mirror));
         }
     }
 }

@@ -67,7 +67,7 @@ impl Tail {
             let record = Record {
                 index,
                 tag,
-                time_ms: decoded.metadata.time_ms,
+                time_ms: decoded.metadata.write_time_ms(),
                 // A slice could keep a larger buffer alive.
                 body: Body::Effects(Bytes::copy_from_slice(&effects)),
                 causes: Bytes::copy_from_slice(&decoded.metadata.causes),

@@ -123,8 +123,9 @@ pub enum ToControl {
     Follow(Option<u64>),
     /// Asks for this node's report (`HOLDFAST REPORT`).
     Report(ReportTo),
-    /// `HOLDFAST LOG`. Answered with [`ToExecutor::Reply`] or `DeliverLogData`.
-    Log(DeferredToken, Box<holdfast_feed::Request>, Pools),
+    /// `HOLDFAST LOG`, and whether the shard is a standby's mirror. Answered with
+    /// [`ToExecutor::Reply`] or `DeliverLogData`.
+    Log(DeferredToken, Box<holdfast_feed::Request>, Pools, bool),
     ReadLog(Box<LogRead>),
     /// `HOLDFAST STANDBY PROBE`, with the address and whether it uses TLS. Answered with
     /// [`ToExecutor::Reply`].

@@ -62,14 +62,6 @@ impl Standby {
         })
     }
 
-    /// Returns whether this node leads a mirror that is not known to have its source's recent writes.
-    pub(crate) fn is_behind(&self, core: &Core) -> bool {
-        let lag_ms = self.peer.lag_ms(core.now.mono_ms());
-        core.leads()
-            && matches!(self.role, Some(Role::Mirror(_)))
-            && (core.is_standby_incomplete() || lag_ms.is_none_or(|it| it > STALE_MS))
-    }
-
     pub(crate) fn tick(&mut self, core: &mut Core) {
         self.mirror.end_stale_session(core);
         let status = || core.shard.journal.quorum()?.status();

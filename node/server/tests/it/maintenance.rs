@@ -36,13 +36,13 @@ fn all_pushes(mut c: Client) -> Vec<String> {
 }
 
 /// A TCP load balancer that sends new connections to one node.
-struct Balancer {
-    port: u16,
+pub struct Balancer {
+    pub port: u16,
     target: Arc<AtomicU16>,
 }
 
 impl Balancer {
-    fn start(target: u16) -> Balancer {
+    pub fn start(target: u16) -> Balancer {
         let (port, target) = (free_port(), Arc::new(AtomicU16::new(target)));
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
         let current = target.clone();

@@ -1,11 +1,15 @@
-//! Tests `holdfast standby` with two durable servers.
+//! Tests `holdfast standby` with durable servers and clusters of one shard.
 
 use crate::harness::client::words;
-use crate::harness::cluster::{TIME_LIMIT, wait_until};
+use crate::harness::cluster::{TIME_LIMIT, free_port, wait_until};
 use crate::harness::{Client, Cluster, Load};
+use crate::maintenance::Balancer;
 use crate::tools;
+use holdfast_feed::{Batch, Start};
+use holdfast_ids::SlotRanges;
 use holdfast_standby::{Action, Pairing, Report, Request, Wire};
 use std::process::Command;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 fn standby(line: &str) -> (bool, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
@@ -50,21 +54,32 @@ fn assert_read_only(site: &mut Cluster) {
     assert!(error.starts_with("READONLY"), "{error}");
 }
 
-fn pairing(site: &mut Cluster) -> Pairing {
+fn report(site: &mut Cluster) -> Report {
     let reply = primary(site).run("HOLDFAST STANDBY STATUS");
-    let report = Report::decode(reply.as_bytes().expect("a string")).expect("a report");
-    report.pairing.expect("a pairing")
+    Report::decode(reply.as_bytes().expect("a string")).expect("a report")
+}
+
+fn pairing(site: &mut Cluster) -> Pairing {
+    report(site).pairing.expect("a pairing")
+}
+
+/// Sends a change until its result shows.
+fn change(site: &mut Cluster, action: Action) {
+    let change = Box::new(pairing(site).change(action));
+    let args = Request::Change(change).to_args();
+    let args = Vec::from_iter(args.iter().map(Vec::as_slice));
+    let state = |site: &mut Cluster| report(site).pairing.map(|it| (it.role.name(), it.copy));
+    let before = state(site);
+    site.wait("the change", |site| {
+        let reply = words(&primary(site).try_call(&args).expect("a reply"));
+        assert!(reply == "OK" || reply.contains("TRYAGAIN"), "{reply}");
+        state(site) != before
+    });
 }
 
 /// Performs the first step of a switchover.
 fn demote(site: &mut Cluster) {
-    let args = Request::Change(Box::new(pairing(site).change(Action::Demote))).to_args();
-    let args = Vec::from_iter(args.iter().map(Vec::as_slice));
-    site.wait("the demotion", |site| {
-        let reply = words(&primary(site).try_call(&args).expect("a reply"));
-        assert!(reply == "OK" || reply.contains("TRYAGAIN"), "{reply}");
-        !pairing(site).role.is_source()
-    });
+    change(site, Action::Demote);
 }
 
 #[test]
@@ -112,8 +127,6 @@ fn returning_source_is_fenced_and_its_unshipped_writes_are_saved() {
     west.start(new);
     fail(&format!("switchover --to {to} --yes"), "standby promote");
     fail(&format!("promote --to {to}"), "has all writes up to");
-    let error = primary(&mut west).error("HOLDFAST LOG READ LAST");
-    assert!(error.contains("not up to date"), "{error}");
     assert_read_only(&mut west);
     succeed(&format!("promote --to {to}"));
     primary(&mut west).ok("SET later 1");
@@ -196,4 +209,147 @@ fn create_checks_the_target_and_replaces_its_login() {
     let output = succeed(&format!("remove --node {to} -a east"));
     assert!(output.contains("other site is unavailable"), "{output}");
     target.ok("SET own 1");
+}
+
+/// Empties a standby for a copy that never begins. A cluster keeps one slot.
+fn reset(site: &mut Cluster) {
+    let current = pairing(site);
+    let reset = Action::Reset {
+        generation: current.generation + 2,
+        copy: !current.copy,
+        terms: current.terms,
+        slots: SlotRanges::single(0),
+        replace: true,
+    };
+    change(site, reset);
+}
+
+/// Starts a cluster of one node, and returns it with its port.
+fn lone_cluster() -> (Cluster, u16) {
+    let mut site = Cluster::new();
+    let node = site.add_node(&["durability quorum"]);
+    site.start(node);
+    site.add_slots(node, 0, 16383);
+    site.wait_healthy();
+    let port = site.port(node);
+    (site, port)
+}
+
+#[test]
+fn an_interrupted_removal_of_an_incomplete_cluster_resumes() {
+    let ((_east, from), (mut west, to)) = (lone_cluster(), lone_cluster());
+    let slots = |site: &mut Cluster| report(site).slots.len();
+    for node in [from, to] {
+        succeed(&format!("create --from {from} --to {to}"));
+        reset(&mut west);
+        west.wait("the reset", |site| slots(site) == 1);
+        change(&mut west, Action::Remove);
+        succeed(&format!("remove --node {node}"));
+        assert_eq!(slots(&mut west), 16384);
+    }
+}
+
+#[test]
+fn a_backup_of_an_incomplete_standby_times_out() {
+    let ((_east, from), (mut west, to)) = (lone_server(), lone_server());
+    succeed(&format!("create --from {from} --to {to}"));
+    reset(&mut west);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    command.arg("backup").arg(west.dir().join("archive"));
+    command.args(["--from", &to.to_string(), "--timeout", "1"]);
+    let began = Instant::now();
+    let (is_done, output) = tools::run(&mut command, TIME_LIMIT);
+    assert!(!is_done && output.contains("initial copy"), "{output}");
+    // A backup waits at least this long for a node that is writing a snapshot.
+    assert!(began.elapsed() < Duration::from_secs(10), "{output}");
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.expect("a valid clock").as_millis() as u64
+}
+
+/// Reads the primary's log like an archiver.
+fn read_log(site: &mut Cluster, start: Start) -> Result<Batch, String> {
+    let args = holdfast_feed::Request::Read(holdfast_feed::Read::new(start)).words();
+    let args = Vec::from_iter(args.iter().map(AsRef::as_ref));
+    match primary(site).try_call(&args).expect("a reply") {
+        reply if words(&reply).contains("TRYAGAIN") => Err(words(&reply)),
+        reply => Ok(
+            Batch::decode(reply.as_bytes().expect("a string").to_vec().into()).expect("a batch"),
+        ),
+    }
+}
+
+#[test]
+fn the_log_of_a_standby_claims_only_times_whose_writes_it_has() {
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    let (source, standby) = (east.primary(), west.primary());
+    succeed(&format!("create --from {from} --to {to}"));
+    let position = |site: &mut Cluster| {
+        let info = primary(site).run("HOLDFAST LOG INFO");
+        let info = info.as_bytes().expect("a string").to_vec();
+        Start::At(
+            holdfast_feed::LogInfo::decode(info.into())
+                .expect("info")
+                .last,
+        )
+    };
+    let starts = [position(&mut east), position(&mut west)];
+
+    // The standby misses two writes that are too far apart to share an entry.
+    west.kill(standby);
+    east.client(source).ok("SET first 1");
+    let later_ms = now_ms() + 200;
+    wait_until("time to pass", || now_ms() > later_ms);
+    east.client(source).ok("SET second 1");
+    let times = |it: &Batch| Vec::from_iter(it.records.iter().map(|it| it.time_ms));
+    let written = times(&read_log(&mut east, starts[0]).expect("a batch"));
+    west.start(standby);
+    west.wait("the writes", |site| primary(site).ask("DBSIZE") == "2");
+    let asked_ms = now_ms();
+    east.client(source).ok("SET third 1");
+    west.wait("a progress marker", |site| {
+        let batch = read_log(site, starts[1]).ok();
+        batch
+            .filter(|it| it.complete_ms >= Some(asked_ms))
+            .is_some_and(|batch| {
+                assert_eq!(times(&batch)[..2], written);
+                true
+            })
+    });
+
+    east.kill(source);
+    let error = read_log(&mut west, Start::Last).expect_err("no marker");
+    assert!(error.contains("not up to date"), "{error}");
+}
+
+#[test]
+fn create_through_port_forwards_records_the_addresses_of_the_nodes() {
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    let [near, far] = [from, to].map(|it| Balancer::start(it).port);
+    succeed(&format!("create --from {near} --to {far}"));
+    for (site, port) in [(&mut east, to), (&mut west, from)] {
+        assert_eq!(pairing(site).terms.seeds, [format!("127.0.0.1:{port}")]);
+    }
+}
+
+#[test]
+fn create_refuses_a_primary_that_only_its_peers_can_reach() {
+    let ((mut east, from), (_west, to)) = (lone_cluster(), lone_cluster());
+    let (first, hidden) = (east.primary(), east.add_node(&["durability quorum"]));
+    east.configure(hidden, &format!("cluster-announce-port {}", free_port()));
+    east.configure(
+        hidden,
+        &format!("cluster-announce-bus-port {}", east.cluster_port(hidden)),
+    );
+    east.start(hidden);
+    east.client(first).ok("CLUSTER DELSLOTS 0");
+    east.add_slots(hidden, 0, 0);
+    east.meet_all();
+    east.wait("the second shard", |site| {
+        let info = site.client(first).ask("CLUSTER INFO");
+        info.contains("cluster_size:2")
+    });
+    fail(&format!("create --from {from} --to {to}"), "port-forward");
 }

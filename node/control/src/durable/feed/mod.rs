@@ -66,8 +66,9 @@ pub async fn serve_command(
     pools: Pools,
     token: DeferredToken,
     request: Request,
+    is_mirror: bool,
 ) {
-    let message = match async { Feed::of(shard, pools)?.execute(request).await }.await {
+    let message = match async { Feed::of(shard, pools)?.execute(request, is_mirror).await }.await {
         Ok(Reply::Resp(bytes)) => ToExecutor::Reply { token, bytes },
         Ok(Reply::Data(data, charge)) => ToExecutor::Request {
             request: Box::new(DeliverLogData(token, data, charge).request(None)),
@@ -142,12 +143,15 @@ impl Feed {
         matches!(self.group.leadership().get(), Leadership::Leader(id) if self.group.lease_valid(id))
     }
 
-    async fn execute(&self, request: Request) -> Result<Reply> {
+    async fn execute(&self, request: Request, is_mirror: bool) -> Result<Reply> {
         let mut out = Vec::new();
         match request {
             Request::Info => out = bulk(&self.info().await?.encode()),
             Request::Read(read) => {
-                let (batch, mut charge) = self.read(read).await?;
+                let (batch, mut charge) = match is_mirror {
+                    true => self.read_mirror(read).await?,
+                    false => self.read(read).await?,
+                };
                 charge.set(2 * charge.bytes());
                 // A record can have hundreds of megabytes.
                 let encode = move || Ok(Reply::Data(batch.encode(), charge));

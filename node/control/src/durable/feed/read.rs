@@ -3,7 +3,7 @@
 use super::admission::{READING_BYTES, admit, try_admit};
 use super::positions::{STEP_BYTES, rebuilt};
 use super::slots::{Span, outcome};
-use super::{Feed, Result, unreadable};
+use super::{Feed, POLL, Result, try_again, unreadable};
 use bytes::Bytes;
 use holdfast_executor::core::reader_memory::Charge;
 use holdfast_executor::durability::exec::payload_bytes;
@@ -12,13 +12,19 @@ use holdfast_feed::{
 };
 use holdfast_raft_log::Committed;
 use holdfast_shard::entry::{self, Entry};
+use holdfast_shard::replica::Replica;
 use holdfast_shard::unit;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use holdfast_standby::{Progress, Role};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 use tokio::task::yield_now;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+
+/// Longer than the interval at which an idle mirror logs its progress, and shorter than an
+/// archiver's timeout for a read.
+const SOURCE_WAIT: Duration = Duration::from_secs(4);
 
 /// Entries without a record are read but not sent, so only a fraction of their size counts. At full
 /// weight, a unit and its parts would halve what a distant reader receives per round trip.
@@ -106,6 +112,51 @@ impl Feed {
                 _ = leadership.wait_for(|it| *it != initial) => false,
                 more = applied.wait_for(|it| *it > Some(last)) => more.is_ok(),
             };
+        }
+    }
+
+    /// Reads one batch of a standby's mirror. A progress marker must also cover the writes that the
+    /// source has acknowledged, so a read that reaches the end of the log waits for those.
+    pub async fn read_mirror(&self, read: Read) -> Result<(Batch, Charge)> {
+        let asked_ms = match self.read(read).await? {
+            (
+                Batch {
+                    complete_ms: Some(ms),
+                    ..
+                },
+                _,
+            ) => ms,
+            unmarked => return Ok(unmarked),
+        };
+        let source_ms = timeout(SOURCE_WAIT, self.await_source(asked_ms))
+            .await
+            .map_err(|_| try_again("This standby is not up to date. See 'holdfast status'"))??;
+        let (mut batch, charge) = self
+            .read(Read {
+                block_ms: 0,
+                ..read
+            })
+            .await?;
+        batch.complete_ms = batch.complete_ms.min(Some(source_ms));
+        Ok((batch, charge))
+    }
+
+    /// Waits until the applied log has the source's writes up to `time_ms`. Returns the time up to
+    /// which it then has them.
+    async fn await_source(&self, time_ms: u64) -> Result<u64> {
+        let progress = |it: &Replica| match it.pairing()?.role {
+            Role::Mirror(Progress::At { complete_ms, .. }) => {
+                Some((it.last_applied()?.index, complete_ms))
+            }
+            _ => None,
+        };
+        loop {
+            let (index, source_ms) = (self.with_replica(0, progress).await?)
+                .ok_or_else(|| try_again("The standby's role has changed"))?;
+            if source_ms >= time_ms {
+                return self.reach(index).await.map(|()| source_ms);
+            }
+            sleep(POLL).await;
         }
     }
 
@@ -258,7 +309,7 @@ impl Feed {
         Ok(Some(Record {
             index,
             tag: self.position(entry.id()).tag,
-            time_ms: metadata.time_ms,
+            time_ms: metadata.write_time_ms(),
             body,
             causes: Bytes::copy_from_slice(&metadata.causes),
         }))

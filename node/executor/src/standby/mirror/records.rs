@@ -23,6 +23,8 @@ use std::collections::VecDeque;
 const ENTRY_BYTES_MAX: usize = MIB;
 /// An entry also ends after this much execution time, because members apply it in one step.
 const SLICE_NS: u64 = 2_000_000;
+/// The records of an entry get the time of the last one, so this is the precision of a restore.
+const ENTRY_SPAN_MS: u64 = 100;
 /// Interval at which an idle mirror logs the source's time.
 const IDLE_MS: u64 = 3000;
 /// Retry delay for a record that failed midway on a cold value. Each failure costs an election.
@@ -162,6 +164,7 @@ fn log_entry(
     let upto = session.prefetch.as_ref().map_or(u64::MAX, |it| it.upto);
     let (mut state, mut combined, mut large) = (ApplyState::default(), Vec::new(), None);
     let (mut end, mut time_ms, mut count) = (records.next, None, 0);
+    let first_ms = records.queue.front().and_then(|it| it.time_ms);
     for record in &records.queue {
         let Body::Effects(effects) = &record.body else {
             break;
@@ -171,6 +174,7 @@ fn log_entry(
             && (large.is_some()
                 || combined.len() + effects.len() > ENTRY_BYTES_MAX
                 || record.index > upto
+                || record.time_ms > first_ms.map(|it| it.saturating_add(ENTRY_SPAN_MS))
                 || took_ns(&ex.core) >= SLICE_NS
                 || margin::is_short(&ex.core)
                 || ex.standby.mirror.refusal_of(&ex.core, position).is_some())
@@ -192,7 +196,7 @@ fn log_entry(
     session.prefetch.take_if(|it| it.upto <= end.index);
     records.queue.drain(..count);
     if records.queue.is_empty() {
-        (end, time_ms) = (records.next, records.complete_ms.or(time_ms));
+        end = records.next;
     }
     session.attach_progress(&mut ex.core, end, time_ms);
     let unit = session.unit.take().map(|(unit, _)| unit);
