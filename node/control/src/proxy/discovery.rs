@@ -1,8 +1,8 @@
 //! Keeps a proxy's list of nodes current.
 //!
 //! One node is polled over a client connection. If it fails, or a listed node is unreachable, the
-//! seeds are resolved again, and they and the listed nodes are tried in random order. If no seed of a
-//! site responds at the start, the other site supplies its addresses.
+//! seeds are resolved again, and they and the listed nodes are tried in random order. If no seed
+//! of a site responds at the start, the other site supplies its addresses.
 
 use super::commands::{self, call};
 use super::dialer::Dialer;
