@@ -332,7 +332,9 @@ fn scripts_and_libraries_of_a_full_server_stop_no_node() {
         words(&client.run(&format!("SETRANGE {key} 500000 x"))).contains("OOM")
     });
     assert!(words(&client.run("FCALL f 0")).contains("its function libraries"));
+    // Loading takes 36 MB, and gets half of the free memory. The keys alone may not free enough.
     client.ok("FLUSHALL");
+    client.ok("SCRIPT FLUSH");
     cluster.wait("the library", |_| {
         words(&client.run("FCALL f 0")) == "12288000"
     });
