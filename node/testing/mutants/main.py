@@ -24,6 +24,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("package", nargs="*", help="use only these packages' mutants and tests")
     parser.add_argument("--seed", type=int, default=1, help="selects the sample (1)")
     parser.add_argument("--count", type=int, default=800, help="size of the sample over all packages (800)")
+    parser.add_argument("--since", metavar="COMMIT", help="sample all product code that is new since this commit")
     parser.add_argument("--seconds", type=float, default=60, help="test time per mutant (60)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="tests to run at once")
     return parser.parse_args()
@@ -32,7 +33,7 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     options = arguments()
     home = Path("target/mutants").resolve()
-    sample = dict(enumerate(draw(options.seed, options.count)))
+    sample = dict(enumerate(draw(options.seed, options.count, options.since)))
     sample = {number: it for number, it in sample.items() if it.package in options.package or not options.package}
     if not sample:
         sys.exit("the sample has no mutant in these packages")
