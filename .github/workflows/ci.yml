@@ -18,7 +18,9 @@ jobs:
     # `.ci/tools` installs Debian's packages.
     container:
       image: rust:1.95-bookworm
-      options: --init
+      # Some tests create namespaces, to fill a small tmpfs or to run as process 1. Docker's seccomp
+      # profile allows that only with this capability, and its AppArmor profile forbids all mounts.
+      options: --init --cap-add SYS_ADMIN --security-opt apparmor=unconfined
     steps:
       - uses: actions/checkout@v5
         with:

@@ -4,6 +4,7 @@
 use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::shared_settings::{check, reply, wait};
+use crate::tools;
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
@@ -195,6 +196,9 @@ impl Watcher {
         let isolate = ["unshare", "--map-root-user", "--pid", "--kill-child"];
         let trial = Command::new("env").args(isolate).arg("true").output();
         let is_init = trial.unwrap().status.success();
+        if !is_init {
+            tools::skipped("SIGTERM to process 1", "it needs user namespaces");
+        }
         let script = "exec 3<&0; (read -r _ <&3; kill $$) & \
             exec \"$0\" apply shape --watch --force --password-file password";
         let child = Command::new("env")

@@ -10,56 +10,57 @@ use crate::harness::{Cluster, Load};
 use crate::tiering_durable::bulky;
 use crate::tools;
 
-/// A small tmpfs, unmounted on drop.
-struct SmallDisk {
-    path: PathBuf,
-}
+/// Names the small file system in the process that [`small_disk`] starts.
+const DISK_VARIABLE: &str = "HOLDFAST_TEST_SMALL_DISK";
 
-impl SmallDisk {
-    fn mount(mib: u32) -> Result<SmallDisk, String> {
-        let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
-        let path = dir.keep();
-        let size = format!("size={mib}m");
-        let (success, output) = tools::run(
-            Command::new("mount")
-                .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-                .arg(&path),
-            TIME_LIMIT,
-        );
-        match success {
-            true => Ok(SmallDisk { path }),
-            false => {
-                let _ = std::fs::remove_dir(&path);
-                Err(format!(
-                    "a small tmpfs cannot be mounted: {}",
-                    output.trim()
-                ))
-            }
-        }
+/// Repeats the calling test in a process that has its own mount namespace, with a tmpfs of `mib`
+/// MiB. Returns the mount point in that process, and `None` in the original one.
+///
+/// An ordinary user can mount a tmpfs there, and it is freed even if the test is killed.
+fn small_disk(mib: u32) -> Option<PathBuf> {
+    if let Some(path) = std::env::var_os(DISK_VARIABLE) {
+        return Some(path.into());
     }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = tools::run(Command::new("umount").arg(&self.path), TIME_LIMIT);
-        let _ = std::fs::remove_dir(&self.path);
-    }
+    let unshare = tools::require("unshare")?;
+    let dir = tempfile::tempdir().expect("a mount point");
+    let script = format!("mount -t tmpfs -o size={mib}m tmpfs \"${DISK_VARIABLE}\" && exec \"$@\"");
+    let isolated = |options: &[&str]| {
+        let mut command = Command::new(&unshare);
+        command.args(options).args(["sh", "-c", &script, "sh"]);
+        command.env(DISK_VARIABLE, dir.path());
+        command
+    };
+    // Root needs no user namespace, which some systems disable.
+    let choices = [&["--mount"][..], &["--mount", "--map-root-user"]];
+    let works = |options: &&[&str]| tools::run(isolated(options).arg("true"), TIME_LIMIT).0;
+    let Some(options) = choices.into_iter().find(works) else {
+        let why = "a tmpfs needs user namespaces or CAP_SYS_ADMIN";
+        tools::skipped("a full disk", why);
+        return None;
+    };
+    let thread = std::thread::current();
+    let output = isolated(options)
+        .arg(std::env::current_exe().expect("the path of this program"))
+        .args(["--exact", thread.name().expect("the name of the test")])
+        .output()
+        .expect("started");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    // A name that selects no test would also succeed.
+    let passed = output.status.success() && text.contains(" 1 passed;");
+    assert!(passed, "{text}");
+    None
 }
 
 /// When the disk of a single-node shard fills up, writes fail with a clear error and no
 /// acknowledged write is lost. The node recovers once space is freed.
 #[test]
 fn a_full_disk_refuses_writes_and_loses_nothing() {
-    if tools::require("mount").is_none() {
+    let Some(disk) = small_disk(24) else {
         return;
-    }
-    let disk = match SmallDisk::mount(24) {
-        Ok(disk) => disk,
-        Err(why) => return tools::skipped("a full disk", &why),
     };
-    let mut cluster = Cluster::in_dir(&disk.path);
+    let mut cluster = Cluster::in_dir(&disk);
     // A ballast file that is deleted later to free space.
-    let ballast = disk.path.join("ballast");
+    let ballast = disk.join("ballast");
     std::fs::write(&ballast, vec![0; 8 << 20]).expect("a ballast of 8 MiB");
     let node = cluster.add_node(&[
         "durability quorum",
@@ -109,19 +110,15 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
 
 #[test]
 fn every_node_of_a_durable_server_names_full_disks_as_the_cause() {
-    if tools::require("mount").is_none() {
+    let Some(disk) = small_disk(32) else {
         return;
-    }
-    let disk = match SmallDisk::mount(32) {
-        Ok(disk) => disk,
-        Err(why) => return tools::skipped("full disks", &why),
     };
-    let mut cluster = Cluster::in_dir(&disk.path)
+    let mut cluster = Cluster::in_dir(&disk)
         .common("raft-election-timeout 1000")
         .common("raft-segment-bytes 1mb")
         .common("durability-timeout 1000");
     let nodes = cluster.add_durable_server();
-    let ballast = disk.path.join("ballast");
+    let ballast = disk.join("ballast");
     std::fs::write(&ballast, vec![0; 32 << 20]).expect_err("it takes all the room");
 
     let value = vec![b'x'; 256 << 10];
@@ -150,14 +147,10 @@ fn every_node_of_a_durable_server_names_full_disks_as_the_cause() {
 
 #[test]
 fn a_disk_full_of_cold_values_serves_reads_and_recovers_after_deletions() {
-    if tools::require("mount").is_none() {
+    let Some(disk) = small_disk(64) else {
         return;
-    }
-    let disk = match SmallDisk::mount(64) {
-        Ok(disk) => disk,
-        Err(why) => return tools::skipped("a disk full of cold values", &why),
     };
-    let mut cluster = Cluster::in_dir(&disk.path);
+    let mut cluster = Cluster::in_dir(&disk);
     let node = cluster.add_node(&[
         "durability quorum",
         "raft-segment-bytes 1mb",
