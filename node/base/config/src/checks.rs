@@ -52,6 +52,10 @@ pub(super) fn check(name: &str, value: &str) -> Result<(), String> {
             "hash-seed must be less than or equal to 256 characters",
         ),
         "oom-score-adj-values" => oom_scores(value),
+        // Ignoring these would load other data, or admit other peers.
+        "preload-file" | "tls-expected-peer-name" => {
+            require(value.is_empty(), "Holdfast does not support this directive")
+        }
         "proc-title-template" => require(
             is_title_template(value),
             "template format is invalid or contains unknown variables",
@@ -171,6 +175,8 @@ mod tests {
             ("reported-redis-version", "8.10.0", true),
             ("reported-redis-version", "8.8", false),
             ("reported-redis-version", "8.8.0\r\n", false),
+            ("preload-file", "rdb:/dump.rdb", false),
+            ("tls-expected-peer-name", "", true),
             ("dbfilename", "", false),
             ("dbfilename", "a/b", false),
             ("appendonly", "", true),

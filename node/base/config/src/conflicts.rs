@@ -22,6 +22,10 @@ impl Config {
         if let Some((_, reason)) = self.idle_guards().first() {
             return fail(reason);
         }
+        let is_bare = self.has_bus() && !self.yes("tls-cluster");
+        if is_bare && self.yes("cluster-bus-port-protected-mode") {
+            return fail("cluster-bus-port-protected-mode needs tls-cluster");
+        }
         if !self.get("aclfile").is_empty() && !self.users.is_empty() {
             return fail(
                 "Configuring Holdfast with users defined in the configuration file and at the same setting an ACL file path is invalid. This setup is very likely to lead to configuration errors and security holes, please define either an ACL file or declare users directly in your configuration file, but not both.",

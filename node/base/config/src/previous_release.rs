@@ -1,7 +1,7 @@
 //! Finds text in a node's files that the previous release rejects or misreads, and that therefore
 //! prevents a rollback.
 
-use super::rewrite::{MARK, MARKED};
+use super::rewrite::{MARK, marked};
 use super::{Config, DIRECTIVES, plain_text};
 use std::io;
 use std::path::Path;
@@ -14,33 +14,41 @@ enum Contents {
     Pem,
 }
 
-const NEW_COMMANDS: [&str; 1] = ["holdfast|finalize"];
+/// Release 1.0 has the first of these, and earlier releases have none.
+const NEW_COMMANDS: [&str; 7] = [
+    "holdfast|finalize",
+    "blmovem",
+    "config|info",
+    "ft.aliaslist",
+    "lmovem",
+    "sdiffcard",
+    "sunioncard",
+];
 
-/// Returns a command that ACL `rules` name and the previous release lacks.
-pub fn new_command_in(rules: &[u8]) -> Option<&'static str> {
+/// Returns a command that ACL `rules` name and the previous release lacks, which may be 1.0.
+pub fn new_command_in(rules: &[u8], is_1_0: bool) -> Option<&'static str> {
     let mut words = rules.split(u8::is_ascii_whitespace);
     words.find_map(|word| {
         let word = String::from_utf8_lossy(word);
         let name = word
             .trim_matches(['(', ')', '"', '\''])
             .strip_prefix(['+', '-'])?;
-        NEW_COMMANDS
-            .into_iter()
-            .find(|it| it.eq_ignore_ascii_case(name))
+        let mut lacking = NEW_COMMANDS.into_iter().skip(usize::from(is_1_0));
+        lacking.find(|it| it.eq_ignore_ascii_case(name))
     })
 }
 
 /// Returns the edit after which the previous release can read `line`.
 fn edit_of_line(contents: Contents, line: &[u8]) -> Option<String> {
     let first = line.trim_ascii().split(u8::is_ascii_whitespace).next()?;
-    let is = |name: &&str| first.eq_ignore_ascii_case(name.as_bytes());
+    let is = |name: &str| first.eq_ignore_ascii_case(name.as_bytes());
     match contents {
         Contents::Users | Contents::Passwords if first.starts_with(b"#") => {
             Some("remove the comment".into())
         }
-        Contents::Directives if MARKED.iter().any(is) => Some(format!("prepend '{MARK}'")),
-        Contents::Directives | Contents::Users if is(&"user") => {
-            new_command_in(line).map(|name| format!("remove the rule for '{name}'"))
+        Contents::Directives if marked().any(is) => Some(format!("prepend '{MARK}'")),
+        Contents::Directives | Contents::Users if is("user") => {
+            new_command_in(line, false).map(|name| format!("remove the rule for '{name}'"))
         }
         _ => None,
     }
@@ -63,32 +71,34 @@ fn edit_of_file(contents: Contents, file: &[u8]) -> Option<String> {
 }
 
 impl Config {
-    /// Like [`Config::rollback_edits`], for release 1.0, which only lacks some directives.
+    /// Like [`Config::rollback_edits`], for release 1.0, which only lacks some directives and
+    /// commands.
     pub fn edits_for_1_0(&self, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Vec<String> {
         let lacking = |text: &[u8]| {
             let first = text.trim_ascii().split(u8::is_ascii_whitespace).next()?;
-            let mut names = MARKED
-                .iter()
-                .filter(|it| **it != "upgrade-finalize-seconds");
-            names
-                .find(|it| first.eq_ignore_ascii_case(it.as_bytes()))
-                .copied()
+            let mut names = marked().filter(|it| *it != "upgrade-finalize-seconds");
+            names.find(|it| first.eq_ignore_ascii_case(it.as_bytes()))
         };
-        let in_files = self.loaded_files.iter().filter_map(|path| {
-            let Ok(file) = read(path) else {
+        let edit = |line: &[u8]| match lacking(line) {
+            Some(_) => Some(format!("prepend '{MARK}'")),
+            None if line.trim_ascii().starts_with(b"#") => None,
+            None => new_command_in(line, true).map(|it| format!("remove the rule for '{it}'")),
+        };
+        let users = Some(self.get("aclfile")).filter(|it| !it.is_empty());
+        let files = (self.loaded_files.iter().cloned()).chain(users.map(|it| self.home_path(it)));
+        let in_files = files.filter_map(|path| {
+            let Ok(file) = read(&path) else {
                 return Some(format!("{}: make it readable", path.display()));
             };
             let text = plain_text(&file).unwrap_or_default();
-            let line = 1 + text
-                .split(|it| *it == b'\n')
-                .position(|it| lacking(it).is_some())?;
-            Some(format!(
-                "{}: prepend '{MARK}' on line {line}",
-                path.display()
-            ))
+            let mut lines = text.split(|it| *it == b'\n').zip(1..);
+            let (edit, at) = lines.find_map(|(line, at)| Some((edit(line)?, at)))?;
+            Some(format!("{}: {edit} on line {at}", path.display()))
         });
-        let names =
-            (self.command_line.iter()).filter_map(|it| lacking(it.strip_prefix("--")?.as_bytes()));
+        let names = self.command_line.iter().filter_map(|it| {
+            let name = it.strip_prefix("--").and_then(|it| lacking(it.as_bytes()));
+            name.or(new_command_in(it.as_bytes(), true))
+        });
         in_files
             .chain(names.map(|it| format!("command line: remove '{it}'")))
             .collect()
@@ -128,8 +138,8 @@ impl Config {
         });
         let in_arguments = self.command_line.iter().filter_map(|argument| {
             let option = argument.strip_prefix("--").unwrap_or_default();
-            let name = MARKED.iter().copied().find(|it| option.starts_with(it));
-            let rule = new_command_in(argument.as_bytes());
+            let name = marked().find(|it| option.starts_with(it));
+            let rule = new_command_in(argument.as_bytes(), false);
             Some(format!("command line: remove '{}'", name.or(rule)?))
         });
         in_files.chain(in_arguments).collect()
@@ -172,6 +182,15 @@ mod tests {
             let found = edit_of_file(contents, file.as_bytes()).expect(file);
             assert!(found.contains(edit), "{file}: {found}");
         }
+    }
+
+    #[test]
+    fn release_1_0_rejects_rules_for_newer_commands() {
+        let mut config = Config::default();
+        config.note("aclfile", "/users".into());
+        let file = b"user a +holdfast|finalize\n# +lmovem\nuser b -LMOVEM";
+        let edits = config.edits_for_1_0(|_| Ok(file.into()));
+        assert_eq!(edits, ["/users: remove the rule for 'lmovem' on line 3"]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ const REPLICATED_PREFIXES: &[&str] = &[
     "bf.",
     "cf-",
     "durability-",
-    "hash-max-",
+    "hash-max-listpack-",
     "json.",
     "lazyfree-",
     "lfu-",

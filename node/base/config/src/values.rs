@@ -83,10 +83,14 @@ pub fn canonical(d: &Directive, words: &[&str], old: &str) -> Result<String, Str
     Ok(value)
 }
 
-/// Translates a value that only Redis has to its Valkey equivalent.
+/// Translates a value that only Redis or Valkey 9.2 has to its nearest equivalent.
 pub(super) fn synonym(d: &Directive, words: &[&str]) -> Option<&'static str> {
     let (names, value): (&[&str], _) = match d.name {
         "repl-diskless-load" => (&["flushdb"], "flush-before-load"),
+        "rdbcompression" => (&["lzf", "lz4", "zstd"], "yes"),
+        "repl-compression" => (&["0"], "no"),
+        // These only scale the scores, and keep their order.
+        "search-default-scorer" => (&["BM25STD.NORM", "BM25STD.TANH"], "BM25STD"),
         "cluster-slot-stats-enabled" => (&["cpu", "net", "mem"], "yes"),
         _ => return None,
     };

@@ -266,6 +266,14 @@ pub(crate) fn lookups(expected: usize) -> impl Iterator<Item = usize> {
 /// Parses the arguments of `SINTERCARD` and `ZINTERCARD`. Returns the keys and the limit (0 for no
 /// limit).
 pub fn intercard<'a>(call: &Call<'a>) -> Result<(&'a [&'a [u8]], usize), CmdError> {
+    cardinality(call, false)
+}
+
+/// Like [`intercard`], but skips the option `APPROX` if `may_estimate` is set.
+pub(crate) fn cardinality<'a>(
+    call: &Call<'a>,
+    may_estimate: bool,
+) -> Result<(&'a [&'a [u8]], usize), CmdError> {
     let n = int_in(
         call,
         1,
@@ -279,6 +287,10 @@ pub fn intercard<'a>(call: &Call<'a>) -> Result<(&'a [&'a [u8]], usize), CmdErro
     let mut limit = 0;
     let mut i = end;
     while i < call.argv.len() {
+        if may_estimate && call.arg_is(i, "APPROX") {
+            i += 1;
+            continue;
+        }
         if !call.arg_is(i, "LIMIT") || i + 1 >= call.argv.len() {
             return Err(CmdError::SYNTAX);
         }

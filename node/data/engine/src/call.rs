@@ -108,8 +108,7 @@ pub struct Block {
 pub enum Wakes {
     /// One of the keys holds a value of type [`Block::wanted`].
     OnValue,
-    /// Like `OnValue`, but also when one of the keys is deleted or is no longer a stream, in which
-    /// case the command fails.
+    /// Like `OnValue`, but also after any change that leaves one of the keys without a stream.
     OnAnyChange,
     /// Like `OnAnyChange`, but also after this many milliseconds.
     OnAnyChangeOrAfter(u64),

@@ -35,6 +35,11 @@ pub trait ValueCodec: Send {
         self.load_within(payload, room)
     }
 
+    /// Returns whether a valid payload has an encoding that replicas may not know.
+    fn needs_rewrite(&self, _payload: &[u8]) -> bool {
+        false
+    }
+
     /// Decodes a chunk of keys that another node encoded in a codec-specific format, and adds them
     /// to the batch for the given database.
     ///

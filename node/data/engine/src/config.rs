@@ -65,6 +65,8 @@ pub struct EngineConfig {
     /// Values of the `search-…` directives in the order of [`SEARCH_DIRECTIVES`], or `None` if not
     /// configured.
     pub search: Option<[i64; SEARCH_DIRECTIVES.len()]>,
+    /// `search-default-scorer`, or empty if not configured.
+    pub search_scorer: String,
 }
 
 /// The search directives, each paired with its `FT.CONFIG` name.
@@ -162,6 +164,7 @@ impl Default for EngineConfig {
             bloom: BloomConfig::default(),
             cuckoo: CuckooConfig::default(),
             search: None,
+            search_scorer: String::new(),
             series: SeriesConfig::default(),
         }
     }

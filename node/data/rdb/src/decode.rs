@@ -10,11 +10,12 @@ use crate::format::{container, kind};
 use crate::long::{Collector, LongString};
 use crate::module::{self, ModuleDecoder};
 use crate::stream::StreamDecoder;
+use crate::template::{TemplateDecoder, Templates};
 use crate::ziplist;
 use holdfast_engine::types::hash_value::{ALL_FIELDS, FieldSet};
 use holdfast_engine::types::list_node::Node;
 use holdfast_engine::types::list_value::End;
-use holdfast_engine::types::listpack::Listpack;
+use holdfast_engine::types::listpack::{Elem, Listpack};
 use holdfast_engine::types::set_ints::IntSet;
 use holdfast_engine::types::{HashValue, ListValue, SetValue, TypeLimits, ZsetBuilder, ZsetValue};
 use holdfast_engine::{StrValue, Value, lzf};
@@ -254,6 +255,7 @@ pub(crate) enum Decoder {
         zset: Box<ZsetBuilder>,
     },
     Stream(Box<StreamDecoder>),
+    Template(Box<TemplateDecoder>),
     Module(ModuleDecoder),
     Long(Box<LongPart>),
 }
@@ -312,7 +314,7 @@ pub(crate) fn refuse(kind: u8) -> Option<&'static str> {
         kind::HASH_2 | kind::HASH_METADATA | kind::HASH_LISTPACK_EX => None,
         kind::STREAM_LISTPACKS_4 | kind::STREAM_LISTPACKS_5 => None,
         kind::STREAM_LISTPACKS | kind::STREAM_LISTPACKS_2 | kind::STREAM_LISTPACKS_3 => None,
-        kind::MODULE_2 => None,
+        kind::MODULE_2 | kind::HASH_TEMPLATE_LISTPACK..=kind::HASH_TEMPLATE_REF => None,
         kind::MODULE_PRE_GA => Some("module values of this kind are not supported"),
         _ => Some("unknown value type"),
     }
@@ -381,6 +383,7 @@ impl Decoder {
                 let stream = decoder.step(input)?;
                 stream.map(|stream| Value::Stream(Box::new(stream)))
             }
+            Decoder::Template(decoder) => decoder.step(input, limits)?.map(Value::Hash),
             Decoder::Module(decoder) => decoder.step(input)?,
             Decoder::Set { left, set } => {
                 if !set.insert(input.element(&mut scratch)?, limits) {
@@ -462,8 +465,14 @@ pub(crate) fn quick_node(version: u8, is_plain: bool, bytes: Vec<u8>) -> Result<
     let node = if is_plain {
         Node::Plain(bytes.into())
     } else if version == kind::LIST_QUICKLIST_2 {
-        let pack = Listpack::from_bytes(bytes);
-        Node::Pack(pack.map_err(broken("Listpack"))?)
+        let pack = Listpack::from_bytes(bytes).map_err(broken("Listpack"))?;
+        // Old and new servers reject each other's backlen for these lengths, but read plain nodes.
+        if let Some(Elem::Str(text)) = pack.iter().next()
+            && matches!((pack.len(), text.len()), (1, 16378 | 2097146 | 268435450))
+        {
+            return Ok(Node::Plain(text.into()));
+        }
+        Node::Pack(pack)
     } else {
         let pack = ziplist::to_listpack(&bytes);
         Node::Pack(pack.map_err(broken("Ziplist"))?)
@@ -565,6 +574,10 @@ fn start(
     {
         let decoder = StreamDecoder::new(kind, input.length()?);
         return Ok(Err(Decoder::Stream(Box::new(decoder))));
+    }
+    if kind::has_template(kind) {
+        let decoder = TemplateDecoder::start(kind, input, &Templates::new())?;
+        return Ok(Err(Decoder::Template(Box::new(decoder))));
     }
     if kind == kind::MODULE_2 {
         let id = input.length()?;

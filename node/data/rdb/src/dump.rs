@@ -108,6 +108,16 @@ impl DumpCodec {
         }
     }
 
+    /// Returns `true` if the payload's type is one of Redis 8.10's hashes with a template.
+    pub fn has_template(payload: &[u8]) -> bool {
+        let mut input = Input {
+            bytes: payload,
+            at: 0,
+            string_max: STRING_BYTES_MAX,
+        };
+        read_kind(&mut input, version_of(payload)).is_ok_and(kind::has_template)
+    }
+
     /// Encodes the source code of function libraries as a `FUNCTION DUMP` payload.
     pub fn encode_functions<'a>(&self, libraries: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
         let mut draft = Draft::new(self.compress);
@@ -253,6 +263,10 @@ impl ValueCodec for DumpCodec {
 
     fn load_applied(&self, payload: &[u8], room: &dyn Fn() -> usize) -> Result<Value, BadPayload> {
         self.lenient().decode_within(payload, room)
+    }
+
+    fn needs_rewrite(&self, payload: &[u8]) -> bool {
+        DumpCodec::has_template(payload)
     }
 
     fn load_keys(

@@ -12,6 +12,7 @@ pub(crate) mod op {
     /// The records of key files. They are far from the numbers that other servers assign next.
     pub const SEGMENT: u8 = 160;
     pub const LOCATION: u8 = 161;
+    pub const HASH_TEMPLATE: u8 = 242;
     pub const SLOT_IMPORT: u8 = 243;
     /// The meaning of 243 in Redis's versions: module metadata of the next key.
     pub const KEY_METADATA: u8 = 243;
@@ -58,6 +59,14 @@ pub(crate) mod kind {
     pub const STREAM_LISTPACKS_4: u8 = 26;
     pub const STREAM_LISTPACKS_5: u8 = 27;
     pub const ARRAY: u8 = 28;
+    pub const HASH_TEMPLATE_LISTPACK: u8 = 29;
+    pub const HASH_TEMPLATE_LISTPACK_REF: u8 = 30;
+    pub const HASH_TEMPLATE: u8 = 31;
+    pub const HASH_TEMPLATE_REF: u8 = 32;
+
+    pub fn has_template(kind: u8) -> bool {
+        (HASH_TEMPLATE_LISTPACK..=HASH_TEMPLATE_REF).contains(&kind)
+    }
 }
 
 /// The container types of a `LIST_QUICKLIST_2` node.
@@ -148,10 +157,10 @@ impl RdbVersion {
 /// The version numbers that belong to Redis since it diverged from Valkey.
 pub(crate) const REDIS_VERSIONS: RangeInclusive<u32> = 12..=79;
 
-/// The newest supported version of Redis, which Redis 8.8 writes.
-const NEWEST_REDIS_VERSION: u32 = 14;
+/// The newest supported version of Redis, which Redis 8.10 writes.
+const NEWEST_REDIS_VERSION: u32 = 15;
 
-/// The newest supported version.
+/// The newest version that Holdfast writes. The next one, of Valkey 9.2, only adds path hashes.
 pub(crate) const NEWEST_VERSION: u32 = 80;
 
 /// Types and opcodes whose meaning differs between Redis and Valkey.
@@ -159,7 +168,7 @@ pub(crate) const DIVERGED_TYPES: RangeInclusive<u8> = 22..=243;
 
 /// Returns `true` if files and payloads of `version` load without `rdb-version-check relaxed`.
 pub fn is_known_version(version: u32) -> bool {
-    matches!(version, 1..=NEWEST_REDIS_VERSION | NEWEST_VERSION)
+    matches!(version, 1..=NEWEST_REDIS_VERSION | NEWEST_VERSION | 81)
 }
 
 /// Returns `true` if `version` can be read. With `relaxed`, unknown versions are attempted and fail
@@ -177,7 +186,7 @@ pub(crate) fn is_decodable(kind: u8, version: u32) -> bool {
         kind::STREAM_LISTPACKS_4 | kind::STREAM_LISTPACKS_5 => {
             version >= 13 && REDIS_VERSIONS.contains(&version)
         }
-        _ => false,
+        _ => kind::has_template(kind) && version >= 15 && REDIS_VERSIONS.contains(&version),
     }
 }
 
@@ -186,7 +195,6 @@ pub(crate) fn unsupported_type(kind: u8, version: u32) -> Option<String> {
     let name = match (kind, version) {
         (22 | 23, 12..=79) => "hash of a Redis 7.4 release candidate",
         (kind::ARRAY, 14..=79) => "array",
-        (29..=32, 15..=79) => "hash with a template",
         (kind::PATH_HASH, 81..) => "path hash",
         (22..64, 15..=79 | 81..) => return Some(format!("{kind} of RDB version {version}")),
         _ => return None,

@@ -2,7 +2,7 @@
 //!
 //! - [`RdbWriter`] writes a file key by key into a buffer that the caller drains.
 //! - [`RdbReader`] accepts input in chunks of any size and yields [`Event`]s. It reads versions 1
-//!   to 14 (`REDIS`) and 80 (`VALKEY`), with all encodings of strings, lists, sets, sorted sets,
+//!   to 15 (`REDIS`), 80 and 81 (`VALKEY`), with all encodings of strings, lists, sets, sorted sets,
 //!   hashes and streams. Unreadable input yields an [`RdbError`] with an offset and a reason. No
 //!   input causes a panic or a disproportionate allocation.
 //! - [`DumpCodec`] encodes and decodes the payloads of `DUMP` and `RESTORE`.
@@ -34,6 +34,7 @@ mod sink;
 mod skip;
 mod spool;
 mod stream;
+mod template;
 pub mod walk;
 mod writer;
 mod ziplist;

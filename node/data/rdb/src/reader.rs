@@ -11,6 +11,7 @@ use crate::key_file::{OpenSegment, Opened};
 use crate::module::{self, ModuleDecoder};
 use crate::module_aux::AuxDecoder;
 use crate::skip::Skipper;
+use crate::template::{self, TemplateDecoder, Templates};
 use holdfast_engine::Value;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::tier::{ColdRef, Handle};
@@ -248,6 +249,7 @@ pub struct RdbReader {
     attributes: Attributes,
     options: ReadOptions,
     segments: Opened,
+    templates: Templates,
     failed: bool,
     stored_sum: Option<u64>,
     /// The current parsing stage, for error reports.
@@ -307,6 +309,7 @@ impl RdbReader {
             attributes: Attributes::default(),
             options,
             segments: Opened::default(),
+            templates: Templates::new(),
             failed: false,
             stored_sum: None,
             doing: "start",
@@ -443,6 +446,7 @@ impl RdbReader {
                 attributes: &mut self.attributes,
                 options: &self.options,
                 segments: &mut self.segments,
+                templates: &mut self.templates,
                 sum: &self.sum,
                 doing: &mut self.doing,
                 fault: &mut fault,
@@ -482,6 +486,7 @@ struct Draft<'a> {
     attributes: &'a mut Attributes,
     options: &'a ReadOptions,
     segments: &'a mut Opened,
+    templates: &'a mut Templates,
     sum: &'a Checksum,
     doing: &'a mut &'static str,
     fault: &'a mut Fault,
@@ -497,6 +502,14 @@ impl Draft<'_> {
                 let (valkey, digits) = match magic {
                     [b'R', b'E', b'D', b'I', b'S', b'0', rest @ ..] => (false, rest),
                     [b'V', b'A', b'L', b'K', b'E', b'Y', rest @ ..] => (true, rest),
+                    [b'V', b'C', b'S', ..] => {
+                        *self.fault = Fault::Unsupported;
+                        return Err(
+                            "Can't handle a file that is compressed as a whole. Save it \
+                                    with 'rdbcompression yes'"
+                                .into(),
+                        );
+                    }
                     _ => {
                         *self.fault = Fault::Signature;
                         let magic = String::from_utf8_lossy(magic);
@@ -632,6 +645,11 @@ impl Draft<'_> {
                 *state = State::Skip(Skipper::key_metadata(input)?);
                 return Ok(None);
             }
+            op::HASH_TEMPLATE if is_decodable(kind::HASH_TEMPLATE, *self.version) => {
+                let (id, names) = (input.length()?, template::read_names(input)?);
+                self.templates.insert(id, names);
+                return Ok(None);
+            }
             op::FUNCTION2 => {
                 *self.doing = "read-functions";
                 Event::Definition(Kind::Library, input.string()?)
@@ -714,6 +732,9 @@ impl Draft<'_> {
                 return self.unsupported(Some(key), module::type_name(id)).map(Some);
             };
             decoder = Decoder::Module(module);
+        } else if kind::has_template(kind) {
+            let hash = TemplateDecoder::start(kind, input, self.templates)?;
+            decoder = Decoder::Template(Box::new(hash));
         }
         let decoder = Box::new(decoder);
         *state = State::Value { key, kind, decoder };

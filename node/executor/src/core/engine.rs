@@ -49,6 +49,10 @@ impl ValueCodec for LoggedCodec {
         self.0.load_applied(payload, room)
     }
 
+    fn needs_rewrite(&self, payload: &[u8]) -> bool {
+        self.0.needs_rewrite(payload)
+    }
+
     fn load_keys(
         &self,
         db: u32,

@@ -38,6 +38,7 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
         cuckoo: cuckoo(c),
         series: series(c),
         search: Some(SEARCH_DIRECTIVES.map(|(name, _)| c.int(name))),
+        search_scorer: c.get("search-default-scorer").into(),
         limits: TypeLimits {
             hash_entries: c.size("hash-max-listpack-entries"),
             hash_value: c.size("hash-max-listpack-value"),

@@ -15,8 +15,10 @@ use crate::rows::*;
 use crate::settings::{Verb, values_of};
 use crate::texts::LOADING;
 use crate::{persistence, replication};
-use holdfast_config::{Config, SetError};
-use holdfast_resp::write;
+use holdfast_config::{
+    Config, DIRECTIVES, Directive, HIDDEN, IMMUTABLE, Kind, MULTI, PROTECTED, SENSITIVE, SetError,
+};
+use holdfast_resp::{Proto, ReplyWriter, write};
 use std::io;
 
 const LOCALE: &str = "locale-collate";
@@ -51,6 +53,69 @@ fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             out.bulk(value.as_bytes());
         }
     });
+}
+
+fn config_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let found = ex.core.config.matching(&argv[2..]);
+    reply_bounded(ex, id, |_, out, proto| {
+        out.array(found.len());
+        for (name, _) in &found {
+            let at = holdfast_config::lookup(name).expect("a matching name is in the table");
+            describe(out, proto, name, &DIRECTIVES[at]);
+        }
+    });
+}
+
+/// Writes the `CONFIG INFO` entry for a directive's name or alias.
+fn describe(out: &mut ReplyWriter<'_>, proto: Proto, name: &str, directive: &Directive) {
+    const FLAGS: [(u8, &str); 5] = [
+        (IMMUTABLE, "immutable"),
+        (SENSITIVE, "sensitive"),
+        (MULTI, "multi-arg"),
+        (HIDDEN, "hidden"),
+        (PROTECTED, "protected"),
+    ];
+    let range = |min: i64, max: i128| ("numeric", "range", vec![min.to_string(), max.to_string()]);
+    let (kind, field, values) = match directive.kind {
+        Kind::Bool => ("bool", "", Vec::new()),
+        Kind::Str => ("string", "", Vec::new()),
+        Kind::Enum(names) | Kind::Flags(names) => {
+            let names = names.iter().map(|it| it.to_string());
+            ("enum", "values", names.collect())
+        }
+        Kind::Int { min, max } => range(min, max.into()),
+        Kind::Memory { min, max } => range(min, max.into()),
+        Kind::Octal { max } => range(0, max.into()),
+        // Valkey stores a percentage as a negative number.
+        Kind::MemoryOrPercent => range(-100, i64::MAX.into()),
+        Kind::MemoryLimit => range(0, u64::MAX.into()),
+        Kind::Words | Kind::Save | Kind::OutputLimits | Kind::EventClasses | Kind::Percentiles => {
+            ("special", "", Vec::new())
+        }
+    };
+    let flags = FLAGS.iter().filter(|it| directive.flags & it.0 != 0);
+    let mut flags = Vec::from_iter(flags.map(|it| it.1));
+    let mut alias = directive.alias;
+    if name == alias {
+        alias = directive.name;
+        flags.push("alias");
+    }
+    let optional = usize::from(!alias.is_empty()) + usize::from(!field.is_empty());
+    out.map(proto, 3 + optional);
+    for word in ["name", name, "type", kind, "flags"] {
+        out.bulk(word.as_bytes());
+    }
+    out.array(flags.len());
+    flags.iter().for_each(|it| out.bulk(it.as_bytes()));
+    if !alias.is_empty() {
+        out.bulk(b"alias");
+        out.bulk(alias.as_bytes());
+    }
+    if !field.is_empty() {
+        out.bulk(field.as_bytes());
+        out.array(values.len());
+        values.iter().for_each(|it| out.bulk(it.as_bytes()));
+    }
 }
 
 fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -94,7 +159,7 @@ pub(crate) fn set_for_client(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> R
         .iter()
         .filter_map(|(name, _)| holdfast_config::lookup(name))
     {
-        let name = holdfast_config::DIRECTIVES[id].name;
+        let name = DIRECTIVES[id].name;
         let saved = ex.reporting.saved_values.entry(name);
         saved.or_insert_with(|| ex.core.config.get(name).to_owned());
     }
@@ -353,6 +418,12 @@ const SUBCOMMANDS: &[ServerCommand] = &Group::Server.commands([
         .args("parameter...")
         .docs("2.0.0", "O(N)")
         .summary("Reads directives."),
+    Row::command("info", -3, config_info)
+        .policy(Runs::Local, AtProxy::Forward, Repeat::Safe)
+        .flags("admin noscript loading stale")
+        .args("pattern...")
+        .docs("9.2.0", "O(N)")
+        .summary("Describes the types, flags and valid values of directives."),
     Row::command("set", -4, config_set)
         .policy(
             Runs::ReplicatedIf(sets_shared_directives),

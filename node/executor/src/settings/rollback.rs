@@ -18,7 +18,8 @@ pub(super) fn check_reversible(core: &Core, rules: &[u8]) -> Result<(), String> 
             ));
         }
     }
-    match new_command_in(rules).filter(|_| !core.finalized.reaches_1_0()) {
+    let lacking = new_command_in(rules, core.finalized.reaches_1_0());
+    match lacking.filter(|_| !core.finalized.is_complete()) {
         Some(name) => Err(format!(
             "ACL rules cannot name '{name}' until this node has joined and any upgrade is \
              finalized, because the previous release rejects them"

@@ -167,7 +167,7 @@ fn commands_of_modules_without_keys_show_none() {
     names.sort_unstable();
     assert_eq!(
         names.join(" "),
-        "ft._export ft._list ft.config ft.debug ft.dictdump ft.syndump json.debug timeseries.refreshcluster"
+        "ft._export ft._list ft.aliaslist ft.config ft.debug ft.dictdump ft.syndump json.debug timeseries.refreshcluster"
     );
 }
 

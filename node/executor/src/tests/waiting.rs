@@ -238,6 +238,19 @@ fn chained_blocked_client_is_served_before_other_commands() {
     assert_eq!(t.read(a), ":255\n:254\n");
 }
 
+#[test]
+fn blmovem_waits_until_the_list_is_long_enough() {
+    let mut t = Test::new(false);
+    let (a, b) = (t.connect(), t.connect());
+    t.send(a, "BLMOVEM l d LEFT LEFT 0 EXACTLY 3 BULK\n");
+    for command in ["RPUSH l x\n", "DEL l\n", "RPUSH l 1\n", "RPUSH l 3\n"] {
+        t.send(b, command);
+        assert_eq!(t.read(a), "", "{command}");
+    }
+    t.send(b, "LINSERT l BEFORE 3 2\n");
+    assert_eq!(t.read(a), "*3\n$1\n1\n$1\n2\n$1\n3\n");
+}
+
 /// `BLMOVE` and `BRPOPLPUSH` give the same reply on a timeout as on `CLIENT UNBLOCK`. Inside a
 /// transaction, where they cannot block, they reply like `LMOVE`.
 #[test]

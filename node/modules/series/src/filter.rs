@@ -133,8 +133,9 @@ pub enum Shown<'a> {
 }
 
 /// Keywords that terminate the `SELECTED_LABELS` list.
-const ENDS: [&str; 9] = [
+const ENDS: [&str; 10] = [
     "WITHLABELS",
+    "EXCLUDEEMPTY",
     "AGGREGATION",
     "LIMIT",
     "GROUPBY",

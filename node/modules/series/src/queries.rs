@@ -163,6 +163,7 @@ pub struct Ranges<'a> {
     pub shown: Shown<'a>,
     pub conditions: &'a [&'a [u8]],
     pub groups: Option<Groups<'a>>,
+    excludes_empty: bool,
 }
 
 pub fn parse_ranges<'a>(call: &Call<'a>, name: &str) -> Result<Ranges<'a>, CmdError> {
@@ -185,11 +186,18 @@ pub fn parse_ranges<'a>(call: &Call<'a>, name: &str) -> Result<Ranges<'a>, CmdEr
         ));
     }
     let groups = group_by.map(|at| groups(words, at, name)).transpose()?;
+    let excludes_empty = find(&words[..filter], "EXCLUDEEMPTY").is_some();
+    if excludes_empty && groups.is_some() {
+        return Err(CmdError::Static(
+            "ERR TSDB: EXCLUDEEMPTY cannot be used with GROUPBY",
+        ));
+    }
     Ok(Ranges {
         query,
         shown,
         conditions,
         groups,
+        excludes_empty,
     })
 }
 
@@ -204,8 +212,18 @@ fn reply_ranges(
         shown,
         conditions,
         groups,
+        excludes_empty,
     } = parse_ranges(call, name)?;
-    let keys = found(engine, call, conditions)?;
+    let mut keys = found(engine, call, conditions)?;
+    if excludes_empty {
+        let empty_left = Cell::new(EMPTY_MAX);
+        keys.retain(|key| {
+            seen(engine, call, key).is_ok_and(|series| {
+                let latest = latest(engine, call, series, &query);
+                query.iter(series, latest, &empty_left).next().is_some()
+            })
+        });
+    }
     if let Some(groups) = groups {
         let count = std::mem::replace(&mut query.count, usize::MAX);
         return reply_groups(

@@ -49,7 +49,7 @@ const MRANGE: &str = concat!(
     range!(),
     shown!(),
     buckets!(),
-    " FILTER=filter... [{GROUPBY=label REDUCE=reducer}<groups>]"
+    " [EXCLUDEEMPTY] FILTER=filter... [{GROUPBY=label REDUCE=reducer}<groups>]"
 );
 
 /// Keys that are found through label filters.

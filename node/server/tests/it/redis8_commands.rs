@@ -40,11 +40,21 @@ const WRITES: &str = r#"
     MULTI => OK
     EXEC XX {k}n => []
     EXEC XX {k}n => (error) ERR EXEC without MULTI
+    RPUSH {k}l a b c => 3
+    BLMOVEM {k}l {k}m RIGHT LEFT 0 EXACTLY 2 BULK => ["b" "c"]
+    SADD {k}s a b => 2
+    FT.CREATE i PREFIX 1 doc: SCHEMA t TEXT => OK
+    FT.ALIASADD alias i => OK
 "#;
 
 const READS: &str = r#"
     MGET {k}a {k}b {k}bits {k}n => ["c" nil "\x02" "5"]
     ZSCORE {k}z m => "2"
+    LRANGE {k}m 0 -1 => ["b" "c"]
+    SUNIONCARD 2 {k}s {k}none => 2
+    FT.ALIASLIST i => ["alias"]
+    CONFIG INFO appendfsync => [["name" "appendfsync" "type" "enum" "flags" [] "values" ["everysec"
+    CONFIG INFO slave-prio* => [["name" "slave-priority" "type" "numeric" "flags" ["alias"] "alias" "replica-priority" "range" ["0" "2147483647"]]]
 "#;
 
 #[test]

@@ -12,6 +12,7 @@ use crate::keyspace::entry::Entry;
 use crate::policy::{AtProxy, Combine, Merge, Repeat, Runs};
 use crate::rows::{Row, key_at, keys_from};
 use crate::spec::{Command, Group, databases_at};
+use crate::types::listpack::padded_backlens;
 use crate::value::{Value, ValueRef};
 use holdfast_resp::{format_i64, parse_i64};
 
@@ -189,21 +190,34 @@ fn databases_of_copy(argv: &[&[u8]], found: &mut dyn FnMut(usize, i64)) -> bool 
 
 fn move_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
+    let replace = call.argv.len() == 4 && call.arg_is(3, "REPLACE");
+    if call.argv.len() > 3 && !replace {
+        return Err(CmdError::SYNTAX);
+    }
     let db = db_arg(engine, call, 2)?;
     if db == call.db {
         return Err(SAME_OBJECT);
     }
     let place = engine.place(call, key);
     let here = engine.live(call, place, key).is_some();
-    if !here || in_db(call, db, |call| engine.exists(call, key)) {
+    let is_taken = here && in_db(call, db, |call| engine.exists(call, key));
+    if !here || is_taken && !replace {
         call.reply_int(0);
         return DONE;
     }
     let from = (call.db, place, key);
     in_db(call, db, |call| {
+        if is_taken {
+            engine.delete(call, key);
+            call.rewrite(&[engine.config().server_del(), key]);
+        }
         engine.move_key(call, from, key);
         call.fx.touch(db, key);
     });
+    if replace {
+        // Release 1.0 and Valkey 9.1 lack the option.
+        call.rewrite(&[b"MOVE", key, call.arg(2)]);
+    }
     call.modified(key, 1);
     call.notify(EventClass::GENERIC, "move_from", key);
     call.fx.notify(EventClass::GENERIC, "move_to", db, key);
@@ -396,6 +410,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("ERR Invalid TTL value, must be >= 0"));
     }
     let room = || call.spare_bytes();
+    let padded_before = padded_backlens();
     let value: Value = match call.mode {
         Mode::Apply => engine.codec.load_applied(call.arg(3), &room),
         Mode::Primary | Mode::Replica | Mode::Import => {
@@ -428,6 +443,14 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if let Value::Boxed(value) = &value {
         call.check_room(2 * value.copies_of_name() * key.len())?;
     }
+    // Release 1.0 and Valkey 9.1 cannot read some payloads, so those are encoded again.
+    let mut own_payload = None;
+    if call.fx.enabled()
+        && (padded_backlens() != padded_before || engine.codec.needs_rewrite(call.arg(3)))
+    {
+        call.check_room(call.effects_bytes(1, value.as_ref().full_bytes()))?;
+        own_payload = Some(engine.codec.dump(value.as_ref()));
+    }
     let (old, new) = (engine.overwritten_type(call, key), value.ty());
     if replace {
         engine.delete(call, key);
@@ -446,7 +469,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     call.notify_overwritten(key, old, new);
     // Propagate the command verbatim only if it has at most one option and no relative TTL.
     let is_exact = call.argv.len() <= 5 && (absolute || at.is_none());
-    if call.fx.enabled() && !is_exact {
+    if call.fx.enabled() && (!is_exact || own_payload.is_some()) {
         let at = format_i64(at.unwrap_or(0) as i64);
         let idle = idle_s.map(|idle_s| format_i64(idle_s as i64));
         let freq = freq.map(|freq| format_i64(i64::from(freq)));
@@ -455,7 +478,8 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             true => "RESTORE-ASKING",
             false => "RESTORE",
         };
-        let mut argv: Vec<&[u8]> = vec![name.as_bytes(), key, at.as_bytes(), call.arg(3)];
+        let payload = own_payload.as_deref().unwrap_or(call.arg(3));
+        let mut argv: Vec<&[u8]> = vec![name.as_bytes(), key, at.as_bytes(), payload];
         if replace {
             argv.push(b"REPLACE");
         }
@@ -530,11 +554,11 @@ pub const COMMANDS: &[Command] = &Group::Generic.commands([
         .args("source:key destination:key#1 [DB=destination-db:int] [REPLACE]")
         .docs("6.2.0", "O(N)")
         .summary("Copies a key."),
-    Row::write("move", 3, move_)
+    Row::write("move", -3, move_)
         .flags("fast follows_links")
         .keys(&[key_at(1, "RW access update")])
         .databases(|argv, found| databases_at(argv, &[2], found))
-        .args("key:key db:int")
+        .args("key:key db:int [REPLACE@9.2.0]")
         .docs("1.0.0", "O(1)")
         .summary("Moves a key to another database."),
     Row::read("dbsize", 1, dbsize)

@@ -5,7 +5,7 @@ use super::list_commands::{pop_event, push_event, take};
 use super::list_value::End;
 use crate::rows::{Row, counted_keys, key_at, key_range};
 use crate::spec::{Command, Group};
-use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, args};
+use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Outcome, Wakes, args};
 use holdfast_resp::format_i64;
 use std::time::Duration;
 
@@ -19,6 +19,16 @@ pub const COMMANDS: &[Command] = &Group::List.commands([
         )
         .docs("6.2.0", "O(1)")
         .summary("Moves an element between lists, blocking until one is available."),
+    Row::write("blmovem", -6, |engine, call| move_many(engine, call, true))
+        .flags("denyoom blocking")
+        .keys(&[key_at(1, "RW access delete"), key_at(2, "RW insert")])
+        .args(
+            "source:key destination:key#1 (LEFT | RIGHT)<wherefrom> (LEFT | RIGHT)<whereto> \
+             timeout:double [{(COUNT=count:int | EXACTLY=exactly:int)<selector> \
+             (OBO | BULK)<ordering>}<how-many>]",
+        )
+        .docs("8.10.0", "O(N)")
+        .summary("Moves elements between lists, blocking until enough are available."),
     Row::write("blmpop", -5, blmpop)
         .flags("blocking")
         .keys(&[counted_keys(2, 1, "RW access delete")])
@@ -49,6 +59,16 @@ pub const COMMANDS: &[Command] = &Group::List.commands([
         .args("source:key destination:key#1 (LEFT | RIGHT)<wherefrom> (LEFT | RIGHT)<whereto>")
         .docs("6.2.0", "O(1)")
         .summary("Moves an element from one list to another."),
+    Row::write("lmovem", -5, |engine, call| move_many(engine, call, false))
+        .flags("denyoom")
+        .keys(&[key_at(1, "RW access delete"), key_at(2, "RW insert")])
+        .args(
+            "source:key destination:key#1 (LEFT | RIGHT)<wherefrom> (LEFT | RIGHT)<whereto> \
+             [{(COUNT=count:int | EXACTLY=exactly:int)<selector> \
+             (OBO | BULK)<ordering>}<how-many>]",
+        )
+        .docs("8.10.0", "O(N)")
+        .summary("Moves elements from one list to another."),
     Row::write("lmpop", -4, lmpop)
         .keys(&[counted_keys(1, 1, "RW access delete")])
         .args("numkeys:int key:key... (LEFT | RIGHT)<where> [COUNT=count:int]")
@@ -71,6 +91,12 @@ fn end_arg(call: &Call<'_>, index: usize) -> Result<End, CmdError> {
     } else {
         Err(CmdError::SYNTAX)
     }
+}
+
+fn count_arg(call: &Call<'_>, index: usize) -> Result<usize, CmdError> {
+    let error = "ERR count should be greater than 0";
+    let count = args::int_in(call, index, 1..=i64::MAX, error)?;
+    Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 
 fn lmove(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -166,6 +192,100 @@ fn wait_for_source(
     Ok(Some(args::block::<ListValue>(call, &[source], timeout)))
 }
 
+/// Implements `LMOVEM` and `BLMOVEM`.
+fn move_many(engine: &mut Engine, call: &mut Call<'_>, blocks: bool) -> CmdResult {
+    let (source, destination) = (call.arg(1), call.arg(2));
+    let (from, to) = (end_arg(call, 3)?, end_arg(call, 4)?);
+    let timeout = blocks.then(|| args::timeout(call, 5)).transpose()?;
+    let at = 5 + usize::from(blocks);
+    let (is_exact, is_bulk) = (call.arg_is(at, "EXACTLY"), call.arg_is(at + 2, "BULK"));
+    let count = match call.argv.len() - at {
+        0 => 1,
+        3 if is_exact || call.arg_is(at, "COUNT") => count_arg(call, at + 1)?,
+        _ => return Err(CmdError::SYNTAX),
+    };
+    if call.argv.len() > at && !is_bulk && !call.arg_is(at + 2, "OBO") {
+        return Err(CmdError::SYNTAX);
+    }
+    let (limits, needed) = (engine.limits(), if is_exact { count } else { 1 });
+    let list = engine.look::<ListValue>(call, source)?;
+    let Some(list) = list.filter(|it| it.len() >= needed) else {
+        let Some(timeout) = timeout else {
+            call.reply_null_array();
+            return DONE;
+        };
+        let mut outcome = args::block::<ListValue>(call, &[source], timeout)?;
+        if let Outcome::Block(block) = &mut outcome
+            && needed > 1
+        {
+            // Only the creation of a list signals its key.
+            block.wakes = Wakes::OnAnyChange;
+        }
+        return Ok(outcome);
+    };
+    let (count, takes_all) = (count.min(list.len()), count >= list.len());
+    let mut bytes = 0;
+    (list.iter_from_end(from)).visit(count, |it| bytes += it.byte_len());
+    // Each element is copied here, to the destination, to the reply and to the effects.
+    let copy_bytes = bytes + 32 * count;
+    call.check_room(3 * copy_bytes + call.effects_bytes(1, copy_bytes))?;
+    let mut moved = Vec::with_capacity(count);
+    (list.iter_from_end(from)).visit(count, |it| moved.push(it.to_boxed()));
+    // Arrange the elements as they will be in the destination.
+    if is_bulk && from == End::Right || !is_bulk && to == End::Left {
+        moved.reverse();
+    }
+    let pushed_at = |end: End| {
+        let mut elements = Vec::from_iter(moved.iter().map(|it| &**it));
+        if end == End::Left {
+            elements.reverse();
+        }
+        elements
+    };
+    let is_rotation = source == destination;
+    let list = engine.write_or_create(call, destination, ListValue::new)?;
+    if is_rotation {
+        list.pop(from, count, |_| {});
+    }
+    list.prepare(bytes, count, &limits);
+    for element in pushed_at(to) {
+        list.push(to, element, &limits);
+    }
+    list.shrink(&limits);
+    call.notify(EventClass::LIST, push_event(to), destination);
+    call.modified(destination, 0);
+    let list = engine.write::<ListValue>(call, source)?;
+    if let Some(list) = list.filter(|_| !is_rotation) {
+        list.pop(from, count, |_| {});
+        list.shrink(&limits);
+    }
+    let is_empty = takes_all && !is_rotation;
+    engine.removed_from(call, source, pop_event(from), is_empty, count as u64);
+    call.reply_array(count);
+    moved.iter().for_each(|it| call.reply_bulk(it));
+    if call.fx.enabled() {
+        // Release 1.0 and Valkey lack the command. A rotated list would lose its TTL if it became
+        // empty, so all of its elements are replaced by first pushing them at the other end.
+        let (end, pushes_first) = match from {
+            End::Left if is_rotation && takes_all => (End::Right, true),
+            End::Right if is_rotation && takes_all => (End::Left, true),
+            _ => (to, false),
+        };
+        let count = format_i64(count as i64);
+        let pop = vec![pop_name(from), source, count.as_bytes()];
+        let name: &[u8] = if end == End::Left { b"LPUSH" } else { b"RPUSH" };
+        let push = [vec![name, destination], pushed_at(end)].concat();
+        for effect in if pushes_first {
+            [push, pop]
+        } else {
+            [pop, push]
+        } {
+            call.rewrite(&effect);
+        }
+    }
+    DONE
+}
+
 fn blpop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     blocking_pop(engine, call, End::Left)
 }
@@ -231,15 +351,7 @@ fn pop_many(
     let end = end_arg(call, where_at)?;
     let count = match call.argv.len() - where_at {
         1 => 1,
-        3 if call.arg_is(where_at + 1, "COUNT") => {
-            let n = args::int_in(
-                call,
-                where_at + 2,
-                1..=i64::MAX,
-                "ERR count should be greater than 0",
-            )?;
-            usize::try_from(n).unwrap_or(usize::MAX)
-        }
+        3 if call.arg_is(where_at + 1, "COUNT") => count_arg(call, where_at + 2)?,
         _ => return Err(CmdError::SYNTAX),
     };
     let timeout = timeout_at.map(|i| args::timeout(call, i)).transpose()?;

@@ -23,6 +23,7 @@ pub(crate) use elem_set::ElemSet;
 use holdfast_heap::{Mover, Relocate};
 use holdfast_resp::number::IntText;
 use holdfast_resp::{ReplyWriter, format_i64, parse_i64};
+use std::cell::Cell;
 
 /// Header size in bytes.
 const HEADER: usize = 6;
@@ -176,6 +177,16 @@ fn backlen(len: usize) -> ([u8; 5], u8) {
 fn is_padded_backlen(b: &[u8], len: usize) -> bool {
     matches!(len, 16383 | 2097151 | 268435455)
         && b.starts_with(&[0, 255, 255, 255, 255][..=backlen_size(len)])
+}
+
+thread_local! {
+    static PADDED_BACKLENS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Returns how many backlens in the form of older servers this thread has loaded. A value does not
+/// retain that form, and a compressed payload does not reveal it.
+pub(crate) fn padded_backlens() -> usize {
+    PADDED_BACKLENS.get()
 }
 
 pub(super) fn push_backlen(out: &mut Vec<u8>, len: usize) {
@@ -424,6 +435,7 @@ impl Listpack {
                 if !is_padded_backlen(&buf[at..end], n) {
                     return Err("listpack entry with wrong backlen");
                 }
+                PADDED_BACKLENS.set(padded_backlens() + 1);
                 canonical = false;
                 at += 1;
             }

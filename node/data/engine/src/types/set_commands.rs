@@ -31,6 +31,11 @@ pub const COMMANDS: &[Command] = &Group::Set.commands([
         .tips("nondeterministic_output_order")
         .docs("1.0.0", "O(N)")
         .summary("Returns the difference of sets."),
+    Row::read("sdiffcard", -3, sdiffcard)
+        .keys(&[counted_keys(1, 1, "RO access")])
+        .args("numkeys:int key:key... [LIMIT=limit:int]")
+        .docs("8.10.0", "O(N)")
+        .summary("Counts the members in the difference of sets."),
     Row::write("sdiffstore", -3, sdiffstore)
         .flags("denyoom")
         .keys(&[key_at(1, "OW update"), keys_from(2, "RO access")])
@@ -54,10 +59,10 @@ pub const COMMANDS: &[Command] = &Group::Set.commands([
         .args("destination:key key:key#1...")
         .docs("1.0.0", "O(N*M)")
         .summary("Stores the intersection of sets."),
-    Row::read("sismember", 3, sismember)
+    Row::read("sismember", -3, sismember)
         .flags("fast")
         .keys(&[key_at(1, "RO")])
-        .args("key:key member")
+        .args("key:key member [XX@9.2.0]")
         .docs("1.0.0", "O(1)")
         .summary("Checks whether a value is a member of a set."),
     Row::read("smembers", 2, smembers)
@@ -110,6 +115,11 @@ pub const COMMANDS: &[Command] = &Group::Set.commands([
         .tips("nondeterministic_output_order")
         .docs("1.0.0", "O(N)")
         .summary("Returns the union of sets."),
+    Row::read("sunioncard", -3, sunioncard)
+        .keys(&[counted_keys(1, 1, "RO access")])
+        .args("numkeys:int key:key... [APPROX] [LIMIT=limit:int]")
+        .docs("8.10.0", "O(N)")
+        .summary("Counts the members in the union of sets."),
     Row::write("sunionstore", -3, sunionstore)
         .flags("denyoom")
         .keys(&[key_at(1, "OW update"), keys_from(2, "RO access")])
@@ -183,8 +193,13 @@ fn smove(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn sismember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let if_missing = match call.argv.len() {
+        3 => 0,
+        4 if call.arg_is(3, "XX") => -1,
+        _ => return Err(CmdError::SYNTAX),
+    };
     let set = engine.read::<SetValue>(call, call.arg(1))?;
-    call.reply_int(i64::from(set.is_some_and(|s| s.contains(call.arg(2)))));
+    call.reply_int(set.map_or(if_missing, |s| s.contains(call.arg(2)).into()));
     DONE
 }
 
@@ -478,6 +493,32 @@ fn sintercard(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let sets = sets_of(engine, call, keys)?;
     let limit = if limit == 0 { usize::MAX } else { limit };
     call.reply_len(intersect(sets, limit).count());
+    DONE
+}
+
+fn sdiffcard(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (keys, limit) = args::intercard(call)?;
+    let sets = sets_of(engine, call, keys)?;
+    let limit = if limit == 0 { usize::MAX } else { limit };
+    let others = sets[1..].iter().flatten().copied().collect();
+    let members = sets[0].map(|first| filter(first, others, false, limit));
+    call.reply_len(members.map_or(0, |it| it.take(limit).count()));
+    DONE
+}
+
+/// The count is exact even with `APPROX`.
+fn sunioncard(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (keys, limit) = args::cardinality(call, true)?;
+    let limit = if limit == 0 { usize::MAX } else { limit };
+    let (limits, mut union) = (engine.limits(), SetValue::new());
+    for set in sets_of(engine, call, keys)?.into_iter().flatten() {
+        if union.len() < limit {
+            let members = call.collect(set.iter().take(limit))?;
+            call.check_room(copy_bytes(&members) * 3 / 2)?;
+            union.extend(&members, &limits);
+        }
+    }
+    call.reply_len(union.len().min(limit));
     DONE
 }
 

@@ -13,7 +13,7 @@ use super::stream_reply as reply;
 use crate::policy::Repeat;
 use crate::rows::{Row, keys_after};
 use crate::spec::{Command, Group, Key};
-use crate::{Block, Call, CmdError, CmdResult, DONE, Engine, Outcome, Type, Wakes};
+use crate::{Block, Call, CmdError, CmdResult, DONE, Engine, Outcome, Type, Wakes, args};
 use holdfast_resp::{Proto, ReplyWriter};
 use std::ops::Range;
 use std::time::Duration;
@@ -24,7 +24,10 @@ pub const COMMANDS: &[Command] = &Group::Stream.commands([
         .flags("blocking")
         .keys(&[keys_after("STREAMS", 1, 2, "RO access")])
         .blocks_if(has_block_option)
-        .args("[COUNT=count:int] [BLOCK=milliseconds:int] STREAMS={key:key... id...}<streams>")
+        .args(
+            "[COUNT=count:int] [MAXCOUNT=maxcount:int@8.10.0] [MAXSIZE=maxsize:int@8.10.0] \
+             [BLOCK=milliseconds:int] STREAMS={key:key... id...}<streams>",
+        )
         .docs("5.0.0", "")
         .summary("Reads new entries from streams, optionally blocking."),
     Row::write("xreadgroup", -7, xreadgroup)
@@ -33,7 +36,8 @@ pub const COMMANDS: &[Command] = &Group::Stream.commands([
         .find_keys(keys_in_group)
         .blocks_if(has_block_option)
         .args(
-            "GROUP={group consumer}<group-block> [COUNT=count:int] [BLOCK=milliseconds:int] \
+            "GROUP={group consumer}<group-block> [COUNT=count:int] \
+             [MAXCOUNT=maxcount:int@8.10.0] [MAXSIZE=maxsize:int@8.10.0] [BLOCK=milliseconds:int] \
              [CLAIM=min-idle-time:int@8.4.0] [NOACK] STREAMS={key:key... id...}<streams>",
         )
         .docs("5.0.0", "O(M)")
@@ -83,6 +87,7 @@ fn keys_in_group(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
             () if is("STREAMS") => break,
             () if is("GROUP") => 3,
             () if is("BLOCK") || is("COUNT") || is("CLAIM") => 2,
+            () if is("MAXCOUNT") || is("MAXSIZE") => 2,
             () => 1,
         };
     }
@@ -98,6 +103,10 @@ struct Read<'a> {
     /// The `BLOCK` timeout. `Some(None)` blocks indefinitely.
     block: Option<Option<Duration>>,
     count: usize,
+    /// What the previous streams have left of `MAXCOUNT`.
+    entries_left: usize,
+    /// The length of the output at which `MAXSIZE` is reached.
+    reply_end: usize,
     no_ack: bool,
     /// The `CLAIM` option: pending entries that have been idle this long are delivered first.
     min_idle_ms: Option<i64>,
@@ -128,11 +137,18 @@ fn min_idle_time(call: &Call<'_>, index: usize) -> Result<i64, CmdError> {
     }))
 }
 
+fn positive(call: &Call<'_>, index: usize, error: &'static str) -> Result<usize, CmdError> {
+    let number = args::int_in(call, index, 1..=i64::MAX, error)?;
+    Ok(usize::try_from(number).unwrap_or(usize::MAX))
+}
+
 impl<'a> Read<'a> {
     fn parse(call: &Call<'a>, in_group: bool, as_redis: bool) -> Result<Self, CmdError> {
         let mut read = Read {
             block: None,
             count: 0,
+            entries_left: usize::MAX,
+            reply_end: usize::MAX,
             no_ack: false,
             min_idle_ms: None,
             group: None,
@@ -150,6 +166,13 @@ impl<'a> Read<'a> {
             } else if call.arg_is(i, "COUNT") && more > 0 {
                 i += 1;
                 read.count = usize::try_from(call.int_arg(i)?).unwrap_or(0);
+            } else if call.arg_is(i, "MAXCOUNT") && more > 0 {
+                i += 1;
+                read.entries_left = positive(call, i, "ERR MAXCOUNT must be a positive integer")?;
+            } else if call.arg_is(i, "MAXSIZE") && more > 0 {
+                i += 1;
+                let bytes = positive(call, i, "ERR MAXSIZE must be a positive integer")?;
+                read.reply_end = call.reply.len().saturating_add(bytes);
             } else if call.arg_is(i, "STREAMS") && more > 0 {
                 let both = argv.get(i + 1..).unwrap_or_default();
                 if !both.len().is_multiple_of(2) {
@@ -196,15 +219,31 @@ impl<'a> Read<'a> {
         if read.keys.is_empty() {
             return Err(CmdError::SYNTAX);
         }
+        if read.entries_left < read.count {
+            return Err(CmdError::Static(
+                "ERR MAXCOUNT must be greater than or equal to COUNT",
+            ));
+        }
         Ok(read)
     }
 
     /// Returns the maximum number of entries to return per stream.
     fn most(&self) -> usize {
         match self.count {
-            0 => usize::MAX,
-            n => n,
+            0 => self.entries_left,
+            n => n.min(self.entries_left),
         }
+    }
+
+    /// Returns whether another entry may follow the `served` ones of a stream.
+    fn wants_more(&self, served: usize, out: &ReplyWriter<'_>) -> bool {
+        served < self.most() && (served == 0 || out.len() < self.reply_end)
+    }
+
+    /// Counts the entries of one stream. Returns whether further streams may be read.
+    fn count_served(&mut self, served: usize, out: &ReplyWriter<'_>) -> bool {
+        self.entries_left -= served;
+        self.entries_left > 0 && (served == 0 || out.len() < self.reply_end)
     }
 
     /// Blocks the client if requested and allowed, otherwise replies with a null array.
@@ -232,7 +271,7 @@ impl<'a> Read<'a> {
 
 fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let as_redis = engine.config().names_redis;
-    let read = Read::parse(call, false, as_redis)?;
+    let mut read = Read::parse(call, false, as_redis)?;
     let mut after = Vec::with_capacity(read.ids.len());
     let mut replaced = Vec::new();
     for (i, (key, id)) in read.keys.iter().zip(read.ids).enumerate() {
@@ -275,9 +314,9 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         if let Some((entries, from)) = entries.filter(newer).zip(after.next()) {
             served.next(call, key);
             let mut range = entries.range(from, StreamId::MAX);
+            let mut n = 0;
             reply::counted(&mut call.reply, 1, |out| {
-                let mut n = 0;
-                while n < read.most()
+                while read.wants_more(n, out)
                     && !out.is_cut()
                     && let Some(entry) = range.next()
                 {
@@ -287,6 +326,9 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 }
                 n
             });
+            if !read.count_served(n, &call.reply) {
+                break;
+            }
         }
     }
     if served.count == 0 {
@@ -423,10 +465,20 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             && wanted == Wanted::New
         {
             let (latest_ms, mut cursor) = (now_ms - min_idle_ms, entries.cursor());
+            // A popped entry must be delivered, so `MAXSIZE` applies to its fields in advance.
+            let mut reply_len = call.reply.len();
             while claimed.len() < read.most()
+                && reply_len < read.reply_end.max(call.reply.len() + 1)
                 && let Some((id, pending)) = group.pop_claimable(latest_ms)
             {
-                claimed.extend(cursor.get(id).map(|entry| (entry, pending)));
+                let Some(entry) = cursor.get(id) else {
+                    continue;
+                };
+                if read.reply_end < usize::MAX {
+                    let fields = entry.fields().map(|it| it.0.byte_len() + it.1.byte_len());
+                    reply_len += ENTRY_FRAMING_BYTES + fields.sum::<usize>();
+                }
+                claimed.push((entry, pending));
             }
             let next_ms = group.first_queued_ms().map(|ms| ms.abs_diff(latest_ms));
             retry_ms = retry_ms.into_iter().chain(next_ms).min();
@@ -445,16 +497,19 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             continue;
         }
         served.next(call, key);
-        match wanted {
+        let delivered = match wanted {
             Wanted::New => deliver(call, (key, name), entries, group, reader, &read, claimed),
             Wanted::History(after) => {
                 // The maximum ID has no successor.
                 let from = after.next().unwrap_or(StreamId::MAX);
-                history(call, (key, name), entries, group, reader, from, read.most());
+                history(call, (key, name), entries, group, reader, from, &read)
             }
-        }
+        };
         // Redis does not count rereading pending entries as a change.
         call.modified_within(key, u64::from(wanted == Wanted::New || !as_redis));
+        if !read.count_served(delivered, &call.reply) {
+            break;
+        }
     }
     if served.count == 0 {
         let wakes = retry_ms.map_or(Wakes::OnAnyChange, Wakes::OnAnyChangeOrAfter);
@@ -464,7 +519,7 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Delivers the `claimed` entries and then new ones to a consumer.
+/// Delivers the `claimed` entries and then new ones to a consumer. Returns their number.
 fn deliver(
     call: &mut Call<'_>,
     named: (&[u8], &[u8]),
@@ -473,7 +528,7 @@ fn deliver(
     reader: u32,
     read: &Read<'_>,
     claimed: Vec<(Entry<'_>, Pending)>,
-) {
+) -> usize {
     let now_ms = call.now_ms as i64;
     let header = call.reply.len();
     let guess = read.count.min(entries.len()).max(1);
@@ -494,7 +549,7 @@ fn deliver(
     let last_id = group.last_id;
     let from = last_id.next().filter(|_| delivered < read.most());
     let mut range = from.map(|from| entries.range(from, StreamId::MAX));
-    while delivered < read.most()
+    while read.wants_more(delivered, &call.reply)
         && let Some(range) = &mut range
         && let Some(entry) = range.next()
     {
@@ -531,10 +586,11 @@ fn deliver(
         let header = header..behind_header;
         call.reply.replace(header, |out| out.array(delivered));
     }
+    delivered
 }
 
 /// Redelivers a consumer's pending entries. Unlike Valkey, this replicates the delivery counts, by
-/// which applications detect entries that always fail.
+/// which applications detect entries that always fail. Returns the number of entries.
 fn history(
     call: &mut Call<'_>,
     named: (&[u8], &[u8]),
@@ -542,17 +598,22 @@ fn history(
     group: &mut StreamGroup,
     reader: u32,
     from: StreamId,
-    most: usize,
-) {
+    read: &Read<'_>,
+) -> usize {
     let now_ms = call.now_ms as i64;
     let ids: Vec<StreamId> = group.consumer(reader).map_or(Vec::new(), |consumer| {
         let own = &consumer.pending;
         let ids = own.iter_from(own.lower_bound(from)).map(|(id, ())| id);
-        ids.take(most).collect()
+        ids.take(read.most()).collect()
     });
+    let start = call.reply.len();
     call.reply_array(ids.len());
-    let mut cursor = entries.cursor();
-    for id in ids {
+    let (header, mut cursor) = (start..call.reply.len(), entries.cursor());
+    for (served, &id) in ids.iter().enumerate() {
+        if !read.wants_more(served, &call.reply) {
+            call.reply.replace(header, |out| out.array(served));
+            return served;
+        }
         match cursor.get(id) {
             Some(entry) => {
                 cursor.resume_after(reply::entry(&mut call.reply, &entry));
@@ -569,7 +630,11 @@ fn history(
             }
         }
     }
+    ids.len()
 }
+
+/// Approximately what a claimed entry adds to a reply besides its fields.
+const ENTRY_FRAMING_BYTES: usize = 50;
 
 const DOLLAR: &str = "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.";
 const PLUS: &str = "ERR The + ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The + ID would just return an empty result set.";

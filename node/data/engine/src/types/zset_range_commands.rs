@@ -27,20 +27,20 @@ pub const COMMANDS: &[Command] = &Group::SortedSet.commands([
         .keys(&[key_at(1, "RO access")])
         .args(
             "key:key start stop [(BYSCORE | BYLEX)<sortby>@6.2.0] [REV@6.2.0] \
-             [LIMIT={offset:int count:int}<limit>@6.2.0] [WITHSCORES]",
+             [LIMIT={offset:int count:int}<limit>@6.2.0] [WITHSCORES] [XX@9.2.0]",
         )
         .docs("1.2.0", "O(log(N)+M)")
         .summary("Returns a range of a sorted set, by rank, score or lexicographical order."),
     Row::read("zrangebylex", -4, zrangebylex)
         .keys(&[key_at(1, "RO access")])
-        .args("key:key min max [LIMIT={offset:int count:int}<limit>]")
+        .args("key:key min max [LIMIT={offset:int count:int}<limit>] [XX@9.2.0]")
         .docs("2.8.9", "O(log(N)+M)")
         .summary("Returns the members within a lexicographical range."),
     Row::read("zrangebyscore", -4, zrangebyscore)
         .keys(&[key_at(1, "RO access")])
         .args(
             "key:key min:double max:double [WITHSCORES@2.0.0] \
-             [LIMIT={offset:int count:int}<limit>]",
+             [LIMIT={offset:int count:int}<limit>] [XX@9.2.0]",
         )
         .docs("1.0.5", "O(log(N)+M)")
         .summary("Returns the members whose scores are within a range."),
@@ -70,17 +70,20 @@ pub const COMMANDS: &[Command] = &Group::SortedSet.commands([
         .summary("Removes the members whose scores are within a range."),
     Row::read("zrevrange", -4, zrevrange)
         .keys(&[key_at(1, "RO access")])
-        .args("key:key start:int stop:int [WITHSCORES]")
+        .args("key:key start:int stop:int [WITHSCORES] [XX@9.2.0]")
         .docs("1.2.0", "O(log(N)+M)")
         .summary("Returns the members within a range of ranks, highest score first."),
     Row::read("zrevrangebylex", -4, zrevrangebylex)
         .keys(&[key_at(1, "RO access")])
-        .args("key:key max min [LIMIT={offset:int count:int}<limit>]")
+        .args("key:key max min [LIMIT={offset:int count:int}<limit>] [XX@9.2.0]")
         .docs("2.8.9", "O(log(N)+M)")
         .summary("Returns the members within a lexicographical range, in reverse order."),
     Row::read("zrevrangebyscore", -4, zrevrangebyscore)
         .keys(&[key_at(1, "RO access")])
-        .args("key:key max:double min:double [WITHSCORES] [LIMIT={offset:int count:int}<limit>]")
+        .args(
+            "key:key max:double min:double [WITHSCORES] [LIMIT={offset:int count:int}<limit>] \
+             [XX@9.2.0]",
+        )
         .docs("2.2.0", "O(log(N)+M)")
         .summary("Returns the members whose scores are within a range, highest first."),
 ]);
@@ -347,11 +350,14 @@ fn range(
 ) -> CmdResult {
     let key_at = if store { 2 } else { 1 };
     let (mut with_scores, mut offset, mut limit) = (false, 0i64, -1i64);
+    let mut must_exist = false;
     let mut i = key_at + 3;
     while i < call.argv.len() {
         let left = call.argv.len() - i - 1;
         if !store && call.arg_is(i, "WITHSCORES") {
             with_scores = true;
+        } else if !store && call.arg_is(i, "XX") {
+            must_exist = true;
         } else if call.arg_is(i, "LIMIT") && left >= 2 {
             offset = call.int_arg(i + 1)?;
             limit = call.int_arg(i + 2)?;
@@ -389,7 +395,10 @@ fn range(
         if store {
             return store_result(engine, call, ZsetValue::new(), "zrangestore");
         }
-        call.reply_array(0);
+        match must_exist {
+            true => call.reply_null_array(),
+            false => call.reply_array(0),
+        }
         return DONE;
     };
     let mut ranks = wanted.ranks(zset, reverse);

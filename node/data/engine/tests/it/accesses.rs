@@ -121,6 +121,8 @@ const CALLS: &str = "
     lmove l l2 left right
     lmove l l left right
     lmove l new left right
+    lmovem l l2 left right count 2 bulk
+    blmovem l l left right 0
     rpoplpush l l2
     lmpop 2 new l left
     blpop l 0
@@ -146,6 +148,8 @@ const CALLS: &str = "
     sunion t t2
     sdiff t t2
     sintercard 2 t t2
+    sunioncard 2 t t2
+    sdiffcard 2 t t2
     sinterstore new t t2
     sunionstore new t t2
     sdiffstore new t t2

@@ -190,7 +190,7 @@ fn same_replies_and_digest_as_valkey() {
 }
 
 /// `COMMAND INFO` and `COMMAND DOCS` match Valkey's for all non-module commands, except for
-/// descriptive text, and for the commands and arguments that come from Redis 8.
+/// descriptive text, and for the commands and arguments that come from Redis 8 or Valkey 9.2.
 #[test]
 fn command_info_is_valkeys() {
     let Some(mut valkey) = Valkey::start(&[]) else {
@@ -200,7 +200,7 @@ fn command_info_is_valkeys() {
     let parsed = |ours: &[u8]| reply::parse(ours).expect("a reply").expect("whole").0;
     for command in holdfast_engine::Engine::commands() {
         let name = command.spec.name;
-        if command.spec.module_category.is_some() || is_of_redis_8(command.spec.since.as_bytes()) {
+        if command.spec.module_category.is_some() || is_newer(command.spec.since.as_bytes()) {
             continue;
         }
         let (mut info, mut docs) = (Vec::new(), Vec::new());
@@ -210,7 +210,12 @@ fn command_info_is_valkeys() {
         let subs = subs.map(|sub| (format!("{name}|{}", sub.spec.name), sub));
         for (name, it) in [(name.to_owned(), *command)].into_iter().chain(subs) {
             let subs = it.subcommands.len();
-            holdfast_engine::docs::begin_info(&mut info, Proto::Resp2, &name, &it.spec, subs);
+            let mut spec = it.spec;
+            if ["move", "sismember"].contains(&spec.name) {
+                // Their first option changes the arity.
+                spec.arity = -spec.arity;
+            }
+            holdfast_engine::docs::begin_info(&mut info, Proto::Resp2, &name, &spec, subs);
             holdfast_engine::docs::begin_docs(&mut docs, Proto::Resp2, &name, &it.spec, subs);
         }
         for (ours, what) in [(info, "INFO"), (docs, "DOCS")] {
@@ -227,19 +232,22 @@ fn command_info_is_valkeys() {
     }
 }
 
-/// Whether only Redis has a release with this number.
-fn is_of_redis_8(version: &[u8]) -> bool {
-    matches!(version, [b'8', b'.', b'2'..=b'9', ..])
+/// Whether a release is one of Redis 8, or follows Valkey 9.1.
+fn is_newer(version: &[u8]) -> bool {
+    matches!(
+        version,
+        [b'8', b'.', b'2'..=b'9', ..] | b"8.10.0" | b"9.2.0"
+    )
 }
 
-fn is_redis_8_argument(reply: &Reply) -> bool {
+fn is_newer_argument(reply: &Reply) -> bool {
     let is_since = |pair: &[Reply]| {
-        pair[0].as_bytes() == Some(b"since") && pair[1].as_bytes().is_some_and(is_of_redis_8)
+        pair[0].as_bytes() == Some(b"since") && pair[1].as_bytes().is_some_and(is_newer)
     };
     matches!(reply, Reply::Array(parts) if parts.windows(2).any(is_since))
 }
 
-/// Removes the human-readable fields and Redis 8's arguments from a reply.
+/// Removes the human-readable fields and the newer arguments from a reply.
 fn without_texts(reply: Reply) -> Reply {
     const TEXTS: [&[u8]; 4] = [b"summary", b"complexity", b"history", b"notes"];
     let Reply::Array(parts) = reply else {
@@ -250,7 +258,7 @@ fn without_texts(reply: Reply) -> Reply {
     while let Some(part) = parts.next() {
         if matches!(&part, Reply::Bulk(key) if TEXTS.contains(&&key[..])) {
             parts.next();
-        } else if !is_redis_8_argument(&part) {
+        } else if !is_newer_argument(&part) {
             kept.push(without_texts(part));
         }
     }

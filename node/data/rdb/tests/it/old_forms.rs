@@ -248,7 +248,7 @@ fn payloads_accepted_by_another_node_load_leniently() {
     let end = unsummed.len();
     unsummed[end - 8..].fill(0);
     let later = payload(0, b"\x04text", 900);
-    let foreign = payload(0, b"\x04text", 15);
+    let foreign = payload(0, b"\x04text", 16);
     let of = |strictness: (bool, bool)| DumpCodec {
         ignore_checksum: strictness.0,
         relaxed: strictness.1,

@@ -1,8 +1,11 @@
 //! Tests of the formats of Redis 7.4 and later, and of values that Holdfast cannot store.
 
-use holdfast_engine::Value;
 use holdfast_engine::types::hash_value::NO_EXPIRY;
+use holdfast_engine::types::listpack::{Elem, Listpack};
+use holdfast_engine::{Mode, TypeLimits, Value};
 use holdfast_rdb::{DumpCodec, Event, Fault, RdbError, RdbReader, RdbVersion, ReadOptions, crc64};
+
+use crate::common::{Pair, execute};
 
 /// Saved by Redis 8.8.0 after these commands:
 ///
@@ -23,10 +26,8 @@ type Content = (Vec<(Vec<u8>, Option<u64>, Value)>, Vec<String>);
 
 /// Returns the keys and the descriptions of unsupported data, both sorted.
 fn read(file: &[u8], chunk: usize, skip_modules: bool) -> Result<Content, RdbError> {
-    let relaxed = file.starts_with(b"VALKEY081");
     let mut reader = RdbReader::with_options(ReadOptions {
         skip_modules,
-        relaxed,
         ..ReadOptions::default()
     });
     let (mut keys, mut unsupported) = Content::default();
@@ -105,6 +106,80 @@ fn the_version_decides_what_a_type_means() {
     assert_eq!(loads(rediss), [true, true, false]);
 }
 
+/// Encodes a short listpack as a string.
+fn listpack(words: &str) -> Vec<u8> {
+    let mut pack = Listpack::new();
+    words
+        .split(' ')
+        .for_each(|it| pack.push_back(it.as_bytes()));
+    [&[pack.byte_len() as u8], pack.as_bytes()].concat()
+}
+
+/// A file of Redis 8.10 with template 7, and a hash in each encoding that refers to it.
+fn templates() -> Vec<u8> {
+    let head = b"REDIS0015\xf2\x07\x02\x01a\x01b\x1e\x01p";
+    file(&[head, &listpack("7 1 x"), b"\x20\x01q\x07\xc0\x01\x01x"])
+}
+
+/// Restores a payload, and returns the value in Holdfast's encoding, in which it must be replicated.
+fn restored(payload: &[u8]) -> Vec<u8> {
+    let mut it = Pair::new(1, TypeLimits::default());
+    let (engine, rng, fx) = (&mut it.engine, &mut it.rng, &mut it.fx);
+    let mut run = |argv: &[&[u8]]| execute(engine, argv, 1, Mode::Primary, rng, fx);
+    run(&[b"RESTORE", b"k", b"0", payload]);
+    let dump = run(&[b"DUMP", b"k"]).as_bytes().unwrap().to_vec();
+    assert!(fx.take_bytes().windows(dump.len()).any(|it| it == dump));
+    dump
+}
+
+#[test]
+fn hashes_with_templates_load_as_ordinary_ones() {
+    let dump = |value: &Value| DumpCodec::default().encode(value.as_ref());
+    let plain = payload(&[b"\x10", &listpack("a 1 b x")[..]].concat(), 10);
+    for chunk in [1, 1000] {
+        let (keys, _) = read(&templates(), chunk, false).unwrap();
+        assert_eq!(
+            Vec::from_iter(keys.iter().map(|it| dump(&it.2))),
+            [&*plain; 2]
+        );
+    }
+    let packed_names = [b"\0", &listpack("a b")[..]].concat();
+    for names in [&packed_names[..], b"\x01\x02\x01a\x01b"] {
+        for (kind, values) in [(29, &listpack("7 1 x")[..]), (31, b"\xc0\x01\x01x")] {
+            let body = [&[kind], names, values].concat();
+            assert_eq!(restored(&payload(&body, 15)), plain);
+            assert!(DumpCodec::default().decode(&payload(&body, 14)).is_err());
+        }
+    }
+    for body in [
+        &b"\x1f\x01\0"[..],
+        b"\x1f\x01\x02\x01a\x01a\x01x\x01x",
+        b"\x20\x07\x01x",
+        &[b"\x1d", &packed_names[..], &listpack("7 1 x y")].concat(),
+    ] {
+        assert!(DumpCodec::default().decode(&payload(body, 15)).is_err());
+    }
+}
+
+/// Redis 7.2 and newer servers reject each other's listpacks with this element.
+#[test]
+fn a_list_element_with_an_old_backlen_becomes_a_plain_node() {
+    let text = [b'x'; 16378];
+    let pack: Listpack = [Elem::Str(&text)].into_iter().collect();
+    let mut old = [&pack.as_bytes()[..6 + 16383], b"\0\xff\xff\xff"].concat();
+    old[0] += 1;
+    let length = (old.len() as u32).to_be_bytes();
+    let body = [b"\x12\x01\x02\x80", &length[..], &old].concat();
+    let dump = restored(&payload(&body, 11));
+    assert!(dump.windows(6).any(|it| it == b"\x12\x01\x01\x7f\xfax"));
+}
+
+#[test]
+fn a_compressed_file_of_valkey_is_explained() {
+    let error = read(b"VCS\x01\x01\0\x01\x04\x22\x4d\x18", 99, false).unwrap_err();
+    assert!(error.reason.contains("'rdbcompression yes'"), "{error}");
+}
+
 const PATH_HASH: &[u8] = b"VALKEY081\xfe\x03\x17\x01p\x02\x01a\x01\x01f\xc0\x01\x01b\0\0\x01k\x01v";
 
 #[test]
@@ -177,6 +252,7 @@ fn damage_has_the_same_outcome_for_any_chunk_size() {
     for good in [
         FILE,
         &file(&[PATH_HASH]),
+        &templates(),
         &file(&[b"REDIS0013", &metadata(0), b"\0\x01k\x01v"]),
     ] {
         for at in 0..good.len() - 8 {

@@ -376,8 +376,8 @@ fn errors_name_offset_and_reason() {
         "RDB: Wrong signature trying to load DB from file: RODIS0011 at offset 0",
     );
     check(
-        b"REDIS0015",
-        "RDB: Can't handle RDB format version 15 at offset 0",
+        b"REDIS0016",
+        "RDB: Can't handle RDB format version 16 at offset 0",
     );
     check(
         b"REDIS0080",

@@ -30,6 +30,7 @@ use crate::table::{Entry, Run};
 use crate::{migration, scripts};
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{Flags, Foreign, Group, Outcome};
+use holdfast_rdb::DumpCodec;
 use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, parse_i64};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -586,6 +587,12 @@ fn how_logged(core: &Core, argv: &[&[u8]]) -> Logged {
             {
                 Logged::Effects
             }
+            // Release 1.0 lacks this command, this encoding and `REPLACE`.
+            "lmovem" => Logged::Effects,
+            "restore" if argv.get(3).is_some_and(|it| DumpCodec::has_template(it)) => {
+                Logged::Effects
+            }
+            "move" if argv.len() > 3 => Logged::Effects,
             _ => Logged::Whole,
         },
         Err(_) => Logged::Effects,

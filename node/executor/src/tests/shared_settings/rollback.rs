@@ -154,6 +154,7 @@ fn rules_name_a_new_command_only_after_finalization() {
     for command in [
         "ACL SETUSER ops +@all -holdfast|finalize",
         "ACL SETUSER ops \"(~* +HOLDFAST|Finalize)\"",
+        "ACL SETUSER ops +lmovem +config|info",
         "ACL LOAD",
     ] {
         let mut node = Node::start("--aclfile", "", "");

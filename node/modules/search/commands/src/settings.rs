@@ -6,6 +6,7 @@ use holdfast_engine::rows::Row;
 use holdfast_engine::{
     Call, CmdError, CmdResult, Command, DONE, Engine, EngineConfig, SEARCH_DIRECTIVES,
 };
+use holdfast_index::Scorer;
 use holdfast_resp::{Proto, parse_i64};
 
 use crate::rows::SEARCH;
@@ -15,6 +16,7 @@ use crate::state::State;
 pub(crate) struct Settings {
     /// 0 if unset, which means dialect 1 with a fallback to dialect 2 for queries with `PARAMS`.
     pub default_dialect: u64,
+    pub default_scorer: Scorer,
     pub max_search_results: u64,
     pub max_aggregate_results: u64,
     pub max_expansions: u64,
@@ -31,6 +33,7 @@ pub(crate) struct Settings {
 impl Settings {
     /// Applies the configuration directives that have changed since the last call.
     pub fn follow(&mut self, config: &EngineConfig) {
+        self.default_scorer = Scorer::parse(config.search_scorer.as_bytes()).unwrap_or_default();
         for (at, number) in config.search.into_iter().flatten().enumerate() {
             if self.configured[at].replace(number) != Some(number)
                 && let Some(setting) = SETTINGS
@@ -50,6 +53,7 @@ impl Default for Settings {
     fn default() -> Self {
         Settings {
             default_dialect: 0,
+            default_scorer: Scorer::default(),
             max_search_results: 1_000_000,
             max_aggregate_results: UNLIMITED,
             max_expansions: 100_000,

@@ -63,6 +63,8 @@ fn streams_move_into_a_durable_server_and_back() {
         assert_eq!(data(&cluster, to), before);
     }
     counters.wait();
+    let scorer = cluster.client(new).run("CONFIG GET search-default-scorer");
+    assert!(notation::show(&scorer).contains("BM25STD"));
     let count = counters.finish()[0];
     assert_eq!(cluster.client(old).ask("GET counter0"), count.to_string());
     catch_up(&mut cluster, new, old);

@@ -83,7 +83,8 @@ impl Settings {
         Ok(settings)
     }
 
-    fn add_directive(&mut self, name: &str, value: String) {
+    /// Adds a directive if it is replicated and not at its default.
+    pub fn add_directive(&mut self, name: &str, value: String) {
         if let Some(it) = lookup(name).map(|id| &DIRECTIVES[id])
             && is_replicated(it.name)
             && matches!(it.support, Support::Acts)

@@ -5,12 +5,13 @@
 use super::Move;
 use super::eviction::check_room_to_grow;
 use super::preflight::all_obstacles;
-use crate::common::facts::Facts;
+use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
 use crate::common::settings::{DEFAULT_USER, LIMITS, Settings, Transfer};
 use std::fmt::Display;
 
 pub const OVERRIDE: &str = "Correct that, or pass --ignore-settings";
+const SCORER: &str = "search-default-scorer";
 
 /// Reads what to copy from the old server `from`. The [`LIMITS`] belong to its machines. Its
 /// eviction policy is left out if that would make one of the new `nodes` evict during the move.
@@ -21,6 +22,12 @@ pub fn read_source<'a>(
 ) -> Result<Settings, String> {
     let mut settings = Settings::read(from).map_err(|it| format!("{}: {it}", from.place))?;
     (settings.directives).retain(|name, _| !LIMITS.contains(&name.as_str()));
+    if facts.software == Software::Redis && facts.release() >= (8, 0) {
+        // Keep the order of search results. Before Redis 8.4, the scorer is not configurable.
+        let scorer = from.directive(SCORER);
+        let scorer = scorer.map_err(|it| format!("{}: {it}", from.place))?;
+        settings.add_directive(SCORER, scorer.unwrap_or_else(|| "BM25STD".into()));
+    }
     let would_evict = |node: &Facts| {
         let mut node = node.clone();
         node.memory.evicts = true;

@@ -80,14 +80,14 @@ fn positive(args: &mut Args<'_>, option: &str) -> Result<Option<usize>> {
 impl<'a> Request<'a> {
     fn parse(words: &'a [&'a [u8]]) -> Result<Request<'a>> {
         let (mut args, mut request) = (Args::new(words), Request::default());
-        (request.options.scorer, request.options.dialect) = (Scorer::Bm25Std, Some(2));
+        (request.options.scorer, request.options.dialect) = (Some(Scorer::Bm25Std), Some(2));
         if !args.take("SEARCH") {
             return Err("SEARCH argument is required".into());
         }
         request.text = word(&mut args, "SEARCH")?;
         while !args.take("VSIM") {
             if args.take("SCORER") {
-                request.options.scorer = scorer(&mut args)?;
+                request.options.scorer = Some(scorer(&mut args)?);
             } else if args.is_done() {
                 return Err("VSIM argument is required".into());
             } else if !request.parse_name(&mut args, TEXT)? {

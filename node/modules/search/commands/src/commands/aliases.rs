@@ -4,8 +4,9 @@ use holdfast_engine::rows::Row;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 
 use super::indexes::require_index;
+use super::{UNKNOWN, named_index};
 use crate::definitions::{self, Definitions, Name};
-use crate::rows::{READS_DOCUMENTS, SEARCH};
+use crate::rows::{Class, READS_DOCUMENTS, Role, SEARCH};
 
 /// What to do if an alias to be added already exists, or one to be deleted does not.
 #[derive(Clone, Copy, PartialEq)]
@@ -49,7 +50,21 @@ fn delete(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdRe
     DONE
 }
 
+fn list(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let index = named_index(engine, call).ok_or(UNKNOWN)?;
+    let all = Definitions::of(engine, call.db).list(&Name::aliases());
+    let own = call.collect(all.filter(|it| it.1 == index))?;
+    call.reply_set(own.len());
+    own.iter().for_each(|(alias, _)| call.reply_bulk(alias));
+    DONE
+}
+
 pub(crate) const COMMANDS: &[Command] = &SEARCH.commands([
+    Row::read("ft.aliaslist", 2, list)
+        .module_data(&Role::FanOut(Class::Definitions))
+        .args("index")
+        .docs("8.10.0", "O(N)")
+        .summary("Lists the aliases of an index."),
     Row::write("ft.aliasadd", 3, |e, c| add(e, c, Conflict::Fail))
         .flags("denyoom")
         .keys(READS_DOCUMENTS)

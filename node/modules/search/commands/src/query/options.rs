@@ -13,7 +13,7 @@ use crate::view::View;
 pub(crate) struct Options<'a> {
     pub dialect: Option<u8>,
     pub params: Vec<(&'a [u8], &'a [u8])>,
-    pub scorer: Scorer,
+    pub scorer: Option<Scorer>,
     /// `SCORER HAMMING`, which compares the payloads of documents with that of the query.
     compares_payloads: bool,
     payload: &'a [u8],
@@ -64,7 +64,7 @@ impl<'a> Options<'a> {
         } else if args.take("SCORER") {
             self.compares_payloads = args.take("HAMMING");
             if !self.compares_payloads {
-                self.scorer = scorer(args)?;
+                self.scorer = Some(scorer(args)?);
             }
         } else if args.take("VERBATIM") {
             self.verbatim = true;
@@ -178,7 +178,7 @@ impl<'a> Options<'a> {
     /// Returns the search options that determine which documents match.
     pub fn matching(&self, view: &View<'_>) -> Search<'a> {
         Search {
-            scorer: self.scorer,
+            scorer: self.scorer.unwrap_or(view.settings.default_scorer),
             verbatim: self.verbatim,
             in_fields: self.in_fields,
             in_keys: self.in_keys,

@@ -200,6 +200,17 @@ fn a_path_needs_no_dot_after_its_dollar() {
 }
 
 #[test]
+fn default_scorer_applies_unless_the_query_names_one() {
+    let mut node = checked("FT.CREATE i SCHEMA t TEXT -> OK\nHSET a t 'red hat' -> 1");
+    let search = |scorer: &str| format!("FT.SEARCH i hat WITHSCORES {scorer}");
+    let [tfidf, bm25] = ["", "SCORER BM25STD"].map(|it| node.run(&search(it)));
+    assert_ne!(tfidf, bm25);
+    node.engine.config_mut().search_scorer = "BM25STD".into();
+    assert_eq!(node.run(&search("")), bm25);
+    assert_eq!(node.run(&search("SCORER TFIDF")), tfidf);
+}
+
+#[test]
 fn scores_and_iterators_are_explained() {
     let mut node = checked(
         r#"FT.CREATE i SCHEMA t TEXT -> OK
