@@ -30,8 +30,9 @@ pub struct History {
     pub readers: BTreeMap<String, Mark>,
     /// Oldest first. A snapshot that covers less than the index does not include the flush.
     pub flushes: Vec<Mark>,
-    /// The index of the entry with which the shard was last rebuilt, or 0. A rebuild can blank
-    /// earlier entries without changing their IDs, so no earlier position can be trusted.
+    /// The index of the entry that last rebuilt the shard or ended a mirror's copy, or 0. No earlier
+    /// position can be trusted: a rebuild can blank entries without changing their IDs, and the data
+    /// is incomplete during a copy.
     pub rebuilt: u64,
     base_index: u64,
     /// The slot state after the entry at `base_index`.
@@ -99,15 +100,21 @@ impl History {
         self.record_bytes -= past.record.len();
     }
 
+    /// Invalidates all positions before the entry at `index`, after which the shard has `slots`.
+    pub(crate) fn restart(&mut self, index: u64, slots: &ShardSlots) {
+        *self = History {
+            time_ms: self.time_ms,
+            clock_ms: self.clock_ms,
+            rebuilt: index,
+            readers: std::mem::take(&mut self.readers),
+            ..History::new(index, slots.clone())
+        };
+    }
+
     /// Remembers a slot record that succeeded and resulted in `slots`.
     pub(crate) fn on_record(&mut self, index: u64, record: &SlotRecord, slots: &ShardSlots) {
         if let SlotRecord::Rebuilt = record {
-            *self = History {
-                rebuilt: index,
-                readers: std::mem::take(&mut self.readers),
-                ..History::new(index, slots.clone())
-            };
-            return;
+            return self.restart(index, slots);
         }
         let record = bytes::Bytes::from(to_proto(record).encode_to_vec());
         self.record_bytes += record.len();

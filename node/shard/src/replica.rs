@@ -846,6 +846,7 @@ impl Replica {
             _ => None,
         };
         let before = self.last.replace(entry.id());
+        let was_incomplete = self.is_incomplete();
         if let Some(change) = &metadata.standby {
             let time_ms = metadata.time_ms.unwrap_or(0);
             self.apply_change(entry.id(), time_ms, change, mine.is_some());
@@ -855,6 +856,12 @@ impl Replica {
             let error = EntryError::Encoding(error);
             Broken::Entry { index, error }
         })?;
+        if was_incomplete
+            && !self.is_incomplete()
+            && let Some(history) = &mut self.state.history
+        {
+            history.restart(index, &self.slots);
+        }
         if let Some(mine) = mine {
             self.settled += 1;
             self.pending_bytes -= mine.bytes as u64;

@@ -274,11 +274,26 @@ fn read_log(site: &mut Cluster, start: Start) -> Result<Batch, String> {
     let args = holdfast_feed::Request::Read(holdfast_feed::Read::new(start)).words();
     let args = Vec::from_iter(args.iter().map(AsRef::as_ref));
     match primary(site).try_call(&args).expect("a reply") {
-        reply if words(&reply).contains("TRYAGAIN") => Err(words(&reply)),
+        reply if reply.as_bytes().is_none() => Err(words(&reply)),
         reply => Ok(
             Batch::decode(reply.as_bytes().expect("a string").to_vec().into()).expect("a batch"),
         ),
     }
+}
+
+#[test]
+fn the_log_of_a_standby_begins_after_its_copy() {
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    primary(&mut east).ok("SET copied 1");
+    let before = read_log(&mut west, Start::Last).expect("a batch").next;
+    succeed(&format!("create --from {from} --to {to}"));
+    let error = read_log(&mut west, Start::At(before)).expect_err("a gap");
+    assert!(error.contains("LOGHISTORY"), "{error}");
+    primary(&mut east).ok("SET later 1");
+    west.wait("only the later write", |site| {
+        read_log(site, Start::First).is_ok_and(|it| it.records.len() == 1)
+            && primary(site).ask("DBSIZE") == "2"
+    });
 }
 
 #[test]

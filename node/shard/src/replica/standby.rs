@@ -28,6 +28,11 @@ impl Replica {
         self.state.pairing.as_deref()
     }
 
+    /// Returns whether the shard is a mirror without a complete copy.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.pairing().is_some_and(|it| it.role.is_incomplete())
+    }
+
     /// Returns the change that this node has proposed and not yet applied.
     pub fn pending_change(&self) -> Option<&Change> {
         let proposed = self.proposed_change.as_ref()?;

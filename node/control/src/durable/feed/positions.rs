@@ -18,7 +18,7 @@ pub fn too_old(first: u64) -> FeedError {
 
 pub fn rebuilt(index: u64) -> FeedError {
     FeedError::OtherHistory(format!(
-        "The shard was rebuilt after this position, at entry {index}"
+        "The shard was rebuilt or copied after this position, at entry {index}"
     ))
 }
 

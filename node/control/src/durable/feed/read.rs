@@ -15,7 +15,7 @@ use holdfast_shard::entry::{self, Entry};
 use holdfast_shard::replica::Replica;
 use holdfast_shard::unit;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
-use holdfast_standby::{Progress, Role};
+use holdfast_standby::{Action, Progress, Role};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
@@ -278,6 +278,9 @@ impl Feed {
             return Ok(None);
         };
         let index = entry.index;
+        if let Some(Action::Reset { .. }) = metadata.standby.as_ref().map(|it| &it.action) {
+            return Err(rebuilt(index));
+        }
         let body = match body {
             entry::Body::Effects(_) | entry::Body::Unit { .. }
                 if self.shard.skipped.contains(&index) =>
