@@ -12,11 +12,11 @@ use crate::requests::{BeginCopy, BeginMirror, CopyPiece, MirrorRecords, MirrorSl
 use crate::standby::mirror::{MirrorError, Mirrored, Records};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{ApplyState, Engine, LoadBatch, LoadHead, key_slot};
-use holdfast_feed::{Batch, Body, Position, Record, Snapshot, Tag};
+use holdfast_feed::{Batch, Body, Position, Record, SlotChange, Snapshot, Tag};
 use holdfast_ids::{MemberId, ShardId, SlotRanges};
 use holdfast_raft_log::disk::MemDisk;
 use holdfast_raft_log::{Attachments, Committed, Leadership, LeadershipId};
-use holdfast_shard::entry::Level;
+use holdfast_shard::entry::{Entry, Level};
 use holdfast_shard::replica::Replica;
 use holdfast_shard::state::ShardState;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
@@ -284,6 +284,46 @@ fn records_wait_for_slot_records() {
     let request = MirrorSlots(shard.session, vec![unknown], Some(at(12)));
     assert!(shard.t.request(request).is_err());
     assert_eq!(shard.begin(), Some(at(11)));
+}
+
+#[test]
+fn a_slot_record_has_the_time_of_its_source() {
+    let (mut shard, slots) = (Shard::copied(), Arc::new(ShardSlots::new(SOURCE)));
+    let change = SlotChange {
+        gained: SlotRanges::all(),
+        lost: SlotRanges::default(),
+        emptied: SlotRanges::default(),
+        state: slots.clone(),
+        peer: None,
+        job: None,
+    };
+    let record = Record {
+        index: 11,
+        tag: Tag(1),
+        time_ms: Some(5),
+        body: Body::Slots(change),
+        causes: Default::default(),
+    };
+    let offered = shard.offer(Records::from(Batch {
+        slots,
+        records: vec![record],
+        next: at(11),
+        has_more: false,
+        complete_ms: None,
+        clocks: Vec::new(),
+    }));
+    assert!(matches!(offered, Ok(Mirrored::Slots(..))));
+    let assign = SlotRecord::Assign {
+        slots: SlotRanges::all(),
+        taken: 1,
+    };
+    let request = MirrorSlots(shard.session, vec![assign], None);
+    assert_eq!(shard.t.request(request), Ok(true));
+    let payload = shard.group.play().proposed.last().cloned().unwrap();
+    let mut metadata = Entry::decode(payload, Level::NEWEST).unwrap().metadata;
+    metadata.time_ms = Some(9000);
+    assert_eq!(metadata.write_time_ms(), Some(5));
+    assert_eq!(shard.begin(), Some(at(10)));
 }
 
 #[test]

@@ -92,6 +92,8 @@ pub(super) fn advance(
     let effects = match first.body {
         Body::Effects(effects) => effects,
         Body::Slots(change) => {
+            // All earlier writes are logged, and the slot records get this time.
+            session.complete_ms = first.time_ms.unwrap_or(session.complete_ms);
             records.queue.pop_front();
             return Ok(Mirrored::Slots(change, end, records));
         }
@@ -296,10 +298,11 @@ pub(super) fn log_slots(
     for record in records {
         ex.core.shard.journal.propose_slots(record);
     }
-    match (position, &last) {
-        (Some(position), Some(_)) => session.attach_progress(&mut ex.core, position, None),
-        (Some(position), None) => session.log_progress(ex, position, None),
-        (None, _) => {}
+    match (position.or(session.reached), &last) {
+        // Even an unchanged position gives the record the source's time.
+        (Some(at), Some(_)) => session.attach_progress(&mut ex.core, at, None),
+        (Some(at), None) if position.is_some() => session.log_progress(ex, at, None),
+        _ => {}
     }
     let is_proposed = last.is_none_or(|it| ex.core.shard.journal.propose_slots(it));
     is_proposed.then_some(true).ok_or(MirrorError::Ended)
