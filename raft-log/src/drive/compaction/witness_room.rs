@@ -55,15 +55,18 @@ fn allowance(core: &Core, witness: &SnapshotAdvice) -> Option<u64> {
     allowance_of(usable(witness), bytes, tail, core.config.segment_bytes)
 }
 
-/// Returns whether a witness has used half of its allowance.
+/// Returns whether a witness's `log` has used half of its allowance.
 ///
-/// All of its log counts as growth. A new snapshot on the leader therefore does not change the
-/// result, and each requested one is also sent.
+/// All of that log counts as growth, so a new snapshot on the leader is also sent. A longer `tail`
+/// counts instead, because it lowers the allowance at which proposals wait.
+fn is_half_used(log: u64, space: u64, snapshot: u64, tail: u64, segment: u64) -> bool {
+    allowance_of(space, snapshot, tail.max(log), segment).is_some_and(|it| log >= it / 2)
+}
+
 pub(super) fn needs_snapshot(core: &Core, witness: &SnapshotAdvice) -> bool {
-    let (_, bytes, _) = own_snapshot(core);
+    let (_, bytes, tail) = own_snapshot(core);
     let (space, segment) = (usable(witness), core.config.segment_bytes);
-    allowance_of(space, bytes, witness.log_bytes, segment)
-        .is_some_and(|it| witness.log_bytes >= it / 2)
+    is_half_used(witness.log_bytes, space, bytes, tail, segment)
 }
 
 /// Returns whether the witnesses keep more than a segment of log for a data voter.
@@ -154,6 +157,14 @@ mod tests {
             (0, 0, None, "unknown space"),
         ] {
             assert_eq!(allowance_of(space, 100, tail, 1), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_is_requested_before_proposals_wait() {
+        for tail in [0, 100, 900] {
+            let allowance = allowance_of(2000, 10, tail, 64).unwrap();
+            assert!(is_half_used(allowance / 2, 2000, 10, tail, 64), "{tail}");
         }
     }
 }
