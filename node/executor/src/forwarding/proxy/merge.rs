@@ -83,6 +83,11 @@ pub(crate) fn merge_replies(
         _ => first(|it| it.starts_with(b"-")),
     };
     if let Some(reply) = chosen {
+        // One shard's error may say that nothing was changed.
+        if merge == Merge::Same && first(|it| !it.starts_with(b"-")).is_some() {
+            out.extend_from_slice(reply.trim_ascii_end());
+            return out.extend_from_slice(b" (the command succeeded on other shards)\r\n");
+        }
         return out.extend_from_slice(reply);
     }
     let mut parsed = (replies.iter()).filter_map(|it| Some(reply::parse(it).ok()??.0));
@@ -289,7 +294,7 @@ mod tests {
     fn replies_are_combined() {
         check(Merge::Sum, &[":1", ":2"], ":3");
         check(Merge::Min, &[":10", ":9"], ":9");
-        check(Merge::Same, &["+OK", "-OOM"], "-OOM");
+        check(Merge::Same, &["-ERR", "-OOM"], "-ERR");
         check(Merge::Concat, &["*1 :1", "*0", "*1 *1 :2"], "*2 :1 *1 :2");
         check(Merge::Concat, &["%1 +a :1", "%1 +b :2"], "%2 +a :1 +b :2");
         check(Merge::Concat, &["+OK", "+OK"], "+OK");
@@ -297,6 +302,14 @@ mod tests {
         check(Merge::AnySuccess, &["-NOTBUSY", "+OK"], "+OK");
         check(Merge::AnySuccess, &["-NOTBUSY", "-ERR"], "-ERR");
         check(Merge::AllFlags, &["*2 :1 :1", "*2 :0 :1"], "*2 :0 :1");
+    }
+
+    #[test]
+    fn an_error_says_whether_other_shards_have_succeeded() {
+        let (replies, mut out) = ([b"+OK\r\n".to_vec(), b"-OOM\r\n".to_vec()], Vec::new());
+        let range = ScanRange::default();
+        merge_replies(Merge::Same, range, &replies, Proto::Resp2, &mut out);
+        assert_eq!(out, b"-OOM (the command succeeded on other shards)\r\n");
     }
 
     #[test]
