@@ -81,9 +81,14 @@ fn explain(problem: &str) -> (&'static str, &'static str) {
     }
 }
 
-/// Returns the command that pairs the sites. `own` is an address of this site.
-fn create_command(own: &str, link: &StandbyLink) -> String {
-    let other = link.other_site.as_deref().unwrap_or("HOST:PORT");
+/// Returns the command that pairs the sites.
+fn create_command(view: &View<'_>, link: &StandbyLink) -> String {
+    // One command covers all shards, so they all name the same addresses.
+    let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
+    let other = links.find_map(|it| it.other_site.as_deref());
+    let primary = view.shards.iter().find_map(|it| it.primary.as_ref());
+    let own = primary.map_or("HOST:PORT", |it| view.cluster.name(it));
+    let other = other.unwrap_or("HOST:PORT");
     let (from, to) = match &*link.role {
         "source" | "demoted" => (own, other),
         _ => (other, own),
@@ -109,7 +114,7 @@ fn copy_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
 
 fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     // The lack of a primary is a problem of its own.
-    let own = view.cluster.name(shard.primary.as_ref()?);
+    shard.primary.as_ref()?;
     let about = |text: &str| format!("{} {text}", view.subject(shard));
     let warn = |kind, text: &str, remedy: &str| Some(Warning.problem(kind, about(text), remedy));
     let switch =
@@ -117,14 +122,14 @@ fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let check = "If this lasts, check the other site, and the network between the sites.";
     let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
     let Some(link) = &shard.log.standby else {
-        let create = create_command(own, links.next().filter(|_| !shard.slots.is_empty())?);
+        let create = create_command(view, links.next().filter(|_| !shard.slots.is_empty())?);
         return warn(
             "standby_missing",
             "is not paired with the other site, but other shards are",
             &format!("Pair the sites again: {create}"),
         );
     };
-    let create = create_command(own, link);
+    let create = create_command(view, link);
     let rejoin = format!(
         "Save the fenced site's unshipped writes to files, and replace its data with a new copy: \
          {create} --save-dir unshipped"

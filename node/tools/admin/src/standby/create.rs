@@ -4,6 +4,7 @@ use super::driver::Driver;
 use super::options::Options;
 use super::site::{Site, short};
 use super::{checks, unshipped};
+use crate::common::observer::LOGIN_REMEDY;
 use crate::common::screen::counted;
 use holdfast_args::value;
 use holdfast_standby::plan::{self, Create, Order, Side, Step, Wait};
@@ -13,8 +14,14 @@ use std::path::Path;
 
 pub fn run(options: &Options) -> Result<(), String> {
     let source = options.from.as_ref().expect("a required option");
-    let from = Site::at(source, None)?;
-    let to = Site::at(&options.to, Some(source))?;
+    let advise = |error: String, side: &str| {
+        error.replace(
+            LOGIN_REMEDY,
+            &format!("Check --{side}-user and --{side}-password"),
+        )
+    };
+    let from = Site::at(source, None).map_err(|it| advise(it, "from"))?;
+    let to = Site::at(&options.to, Some(source)).map_err(|it| advise(it, "to"))?;
     checks::compatibility(&from, &to)?;
     let [is_from_tls, is_to_tls] = [source, &options.to].map(|it| it.target.tls.is_some());
     let create = Create {

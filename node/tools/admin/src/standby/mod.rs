@@ -191,7 +191,7 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
             Err(error) => format!("The other site is unavailable: {error}"),
         });
         driver.screen.line(&format!(
-            "{name} will accept writes. Those that it lacks will be LOST."
+            "{name} will accept writes. The other site's later writes will be LOST."
         ));
         warn_of_memory(&mut driver);
         options.confirm(&mut driver.screen)?;
