@@ -4,6 +4,7 @@ import argparse
 import os
 import re
 import secrets
+import shlex
 import shutil
 import signal
 import subprocess
@@ -12,10 +13,11 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from . import chart, growth, samples
-from .cluster import BUS_OFFSET, Cluster
+from . import chart, growth, limits, samples, schedule
+from .cluster import BUS_OFFSET, Cluster, Setup
 from .failure import Failure
 from .growth import Verdict
+from .network import Network
 from .process import Launcher
 from .run import Run, log
 
@@ -38,8 +40,8 @@ def duration(text: str) -> int:
 
 def port_range(text: str) -> range:
     first, last = map(positive, text.split("-"))
-    if not first + 8 <= last < 65536 - BUS_OFFSET:
-        raise argparse.ArgumentTypeError(f"expected at least 9 ports below {65536 - BUS_OFFSET}")
+    if not first <= last < 65536 - BUS_OFFSET:
+        raise argparse.ArgumentTypeError(f"expected a range of ports below {65536 - BUS_OFFSET}")
     return range(first, last + 1)
 
 
@@ -57,7 +59,10 @@ def _parse() -> argparse.Namespace:
     add("--rate", type=positive, default=200, help="operations per second (%(default)s)")
     add("--fault-interval", type=duration, default="15s", help="time between faults (%(default)s)")
     add("--ports", type=port_range, default="22000-22199", help="ports to try (%(default)s)")
-    add("--tiering", action="store_true", help="keep the values on disk")
+    add("--tiering", action="store_true", help="add three times as much data as memory holds")
+    add("--standby", action="store_true", help="add a standby site, and switchovers")
+    add("--partitions", action="store_true", help="add partitions, in a new network namespace")
+    add("--only", default="", metavar="REGEX", help="inject only the faults with matching names")
     add("--judge", type=Path, metavar="CSV", help="only judge and draw the samples of a run")
     options = parser.parse_args()
     if options.judge and not options.judge.is_file():
@@ -66,6 +71,13 @@ def _parse() -> argparse.Namespace:
         parser.error(f"{options.binary} is not a program")
     if options.output and options.output.exists():
         parser.error(f"{options.output} already exists")
+    faults = schedule.faults(options.standby, options.partitions)
+    try:
+        options.faults = [it for it in faults if re.search(options.only, it)]
+    except re.error as error:
+        parser.error(f"--only: {error}")
+    if not options.faults:
+        parser.error(f"--only matches none of: {', '.join(sorted(set(faults)))}")
     return options
 
 
@@ -76,13 +88,24 @@ def _build() -> Path:
     return TARGET / "release/holdfast"
 
 
-def _report(csv: Path) -> Verdict:
+def _report(csv: Path, options: argparse.Namespace) -> Verdict:
     series = samples.load(csv)
-    verdict, lines = growth.judge(series)
+    growth_verdict, growth_lines = growth.judge(series)
+    limits_verdict, limits_lines = limits.judge(series, options.rate, options.standby)
     svg = csv.with_suffix(".svg")
     svg.write_text(chart.draw(series))
-    print(*lines, f"Chart: {svg}", sep="\n")
-    return verdict
+    print(*growth_lines, *limits_lines, f"Chart: {svg}", sep="\n")
+    return growth.worst((growth_verdict, limits_verdict))
+
+
+def _command(options: argparse.Namespace) -> str:
+    """Returns the command that repeats the run."""
+    words = [".ci/soak", f"--seed {options.seed} --duration {options.duration}s"]
+    words.append(f"--rate {options.rate} --fault-interval {options.fault_interval}s")
+    words += (f"--{it}" for it in ("tiering", "standby", "partitions") if getattr(options, it))
+    if options.only:
+        words.append(f"--only {shlex.quote(options.only)}")
+    return " ".join(words)
 
 
 def _soak(options: argparse.Namespace) -> Verdict:
@@ -92,37 +115,35 @@ def _soak(options: argparse.Namespace) -> Verdict:
     # Restarts use a copy, so that a later build does not change the program under test.
     binary = Path(shutil.copy(source, output / "holdfast"))
     csv = output / "samples.csv"
-    log(
-        f".ci/soak --seed {options.seed} --duration {options.duration}s --rate {options.rate} "
-        f"--fault-interval {options.fault_interval}s{' --tiering' * options.tiering}, in {output}"
-    )
+    log(f"{_command(options)}, in {output}")
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)
     launcher = Launcher(binary, output, secrets.token_hex(16))
     retention_s = max(RETENTION_S_MIN, min(options.duration // 4, RETENTION_S_MAX))
+    setup = Setup(options.ports, retention_s, options.rate, options.tiering, options.standby)
     try:
-        cluster = Cluster(launcher, options.ports, retention_s, options.tiering)
-        with closing(Run(cluster, options.seed)) as run:
-            run.start(options.rate, csv)
-            run.inject_faults(options.duration, options.fault_interval)
+        network = Network() if options.partitions else None
+        with closing(Run(Cluster(launcher, setup), network, options.seed)) as run:
+            run.start(csv)
+            run.inject_faults(options.faults, options.duration, options.fault_interval)
             run.finish()
     except (Failure, OSError) as error:
         verdict, reason = Verdict.FAILED, str(error)
     except KeyboardInterrupt:
         verdict, reason = Verdict.INCONCLUSIVE, "interrupted"
     else:
-        return _report(csv)
+        return _report(csv, options)
     if csv.exists():
-        _report(csv)
+        _report(csv, options)
     log(reason)
     return verdict
 
 
 def main() -> int:
     options = _parse()
-    verdict = _report(options.judge) if options.judge else _soak(options)
-    print(f"Growth check: {verdict.name}" if options.judge else verdict.name)
+    verdict = _report(options.judge, options) if options.judge else _soak(options)
+    print(f"Samples: {verdict.name}" if options.judge else verdict.name)
     return verdict.value
 
 

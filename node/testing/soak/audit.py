@@ -2,14 +2,18 @@
 
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 from .cluster import Cluster
 from .failure import Failure, wait_until
 from .model import EXPIRY_TOLERANCE_S, State, Unordered, check, key, read_group
 from .process import Process
+from .site import Site
 from .workload import SHORT_TTL_MS_MAX
+
+# Keeps the replies of a pipeline within a few MiB.
+PIPELINE_DEPTH = 64
 
 
 def wait_for_expiry() -> None:
@@ -28,22 +32,27 @@ def compare_with_model(server: Process, groups: Mapping[str, State]) -> int:
     exchanges.append((("KEYS", "*"), Unordered(1, names)))
     with closing(server.connect()) as connection:
         try:
-            for exchange in exchanges:
-                sent = time.time()
-                check(exchange, connection.call(*exchange[0]), (sent, time.time()))
+            for at in range(0, len(exchanges), PIPELINE_DEPTH):
+                pipeline, sent = exchanges[at : at + PIPELINE_DEPTH], time.time()
+                connection.send(command for command, _ in pipeline)
+                for exchange in pipeline:
+                    check(exchange, connection.read(), (sent, time.time()))
         except Failure as error:
             raise Failure(f"reading back from {server.name}: {error}") from error
     return len(names)
 
 
-def compare_replicas(cluster: Cluster) -> None:
-    wait_until(
-        "each replica has the digest of its primary",
-        lambda: all(
-            shard.permanent.text("DEBUG", "DIGEST") == shard.restartable.text("DEBUG", "DIGEST")
-            for shard in cluster.shards
-        ),
-    )
+def have_equal_digests(sites: Sequence[Site]) -> bool:
+    """Whether all copies of each shard are equal. The sites may order their shards differently."""
+    shards = [
+        [{node.text("DEBUG", "DIGEST") for node in shard.data_nodes} for shard in site.shards]
+        for site in sites
+    ]
+    return all(len(it) == 1 and it in other for own in shards for it in own for other in shards)
+
+
+def compare_copies(cluster: Cluster) -> None:
+    wait_until("all copies of a shard have one digest", lambda: have_equal_digests(cluster.sites))
 
 
 def restore_archive(cluster: Cluster) -> Process:

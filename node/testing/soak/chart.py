@@ -12,10 +12,16 @@ TITLES = {
     "disk_mib": "Disk use (MiB)",
     "median_ms": "Median round trip (ms)",
     "slowest_ms": "Slowest round trip, including faults (ms)",
+    "lag_s": "Lag of the standby (s)",
+    "checker_mib": "Resident memory of the test itself (MiB)",
     "probe_ms": "A synced write outside the cluster (ms)",
 }
-COLORS = ("#16b", "#8be", "#077", "#d50", "#fb6", "#a22", "#74b", "#d8c", "#492")
-WIDTH, PANEL_HEIGHT = 920, 210
+COLORS = (
+    *("#16b", "#8be", "#077", "#d50", "#fb6", "#a22", "#74b", "#d8c", "#492"),
+    *("#000", "#999", "#cc0", "#853", "#f0a", "#0d8"),
+)
+WIDTH, PANEL_HEIGHT = 1060, 210
+LEGEND_ROWS, LEGEND_COLUMN_WIDTH = 12, 130
 LEFT, TOP, PLOT_WIDTH, PLOT_HEIGHT = 60, 32, 720, 150
 POINTS_MAX = 240
 
@@ -58,8 +64,9 @@ def _panel(series: dict[str, Points], end_s: float, colors: dict[str, str]) -> I
         color = colors.get(subject, COLORS[row * 3 % len(COLORS)])
         line = " ".join(f"{x(at):.0f},{y(value):.1f}" for at, value in points)
         yield f'<polyline points="{line}" fill="none" stroke="{color}"/>'
-        yield f'<path d="M{PLOT_WIDTH + 10} {row * 13 + 6}h14" stroke="{color}" stroke-width="3"/>'
-        yield _text(PLOT_WIDTH + 30, row * 13 + 10, subject)
+        left, top = PLOT_WIDTH + row // LEGEND_ROWS * LEGEND_COLUMN_WIDTH, row % LEGEND_ROWS * 13
+        yield f'<path d="M{left + 10} {top + 6}h14" stroke="{color}" stroke-width="3"/>'
+        yield _text(left + 30, top + 10, subject)
 
 
 def draw(samples: Samples) -> str:

@@ -3,20 +3,21 @@
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
+from . import workload
 from .failure import Failure
 from .model import State, Step, check, read_group, resolve
+from .pace import Pace
 from .process import Process
 from .resp import Connection
-from .workload import next_step
 
-GROUPS = 16
 # A pipeline ends once its strings reach this size, which keeps its replies below the 4 MiB up to
 # which commands take effect exactly once.
 PIPELINE_BYTES = 1 << 19
+FILL_DEPTH = 32
 
 
 @dataclass(frozen=True)
@@ -37,12 +38,17 @@ class Profile:
     share: float
     depth_max: int = 1
     reconnect_chance: float = 0
+    groups: int = 16
+    next_step: Callable[[Random, str, State], Step] = workload.next_step
+    # Creates a group's keys before the run.
+    fill: Callable[[Random, str], Step] | None = None
 
 
 class Client:
     def __init__(self, name: str, seed: int, profile: Profile, traffic: Traffic) -> None:
         self.name = name
-        self.groups: dict[str, State] = {f"{name}.{number}": {} for number in range(GROUPS)}
+        self._names = [f"{name}.{number}" for number in range(profile.groups)]
+        self.groups: dict[str, State] = {group: {} for group in self._names}
         self.counts: Counter[str] = Counter()
         self._rng = Random(f"{seed} {name}")
         self._profile = profile
@@ -50,25 +56,31 @@ class Client:
         # Each connection has the value of its proxy's `stops` from before it was opened.
         self._connections: dict[Process, tuple[Connection, int]] = {}
 
-    def run(self, total_rate: float) -> None:
+    def fill(self) -> None:
+        if fill := self._profile.fill:
+            for at in range(0, len(self._names), FILL_DEPTH):
+                steps = [fill(self._rng, group) for group in self._names[at : at + FILL_DEPTH]]
+                self.execute(self._profile.proxies[0], steps)
+
+    def run(self, pace: Pace) -> None:
         while not self._traffic.stop.is_set():
             started = time.monotonic()
             proxy, steps = self._rng.choice(self._profile.proxies), self._plan()
             self.execute(proxy, steps)
             if self._rng.random() < self._profile.reconnect_chance:
                 self._disconnect(proxy)
-            due = started + len(steps) / (total_rate * self._profile.share)
-            self._traffic.burst.wait(max(0, due - time.monotonic()))
+            if pause_s := pace.record(len(steps), self._profile.share, time.monotonic() - started):
+                self._traffic.burst.wait(pause_s)
         for proxy in self._profile.proxies:
             self._disconnect(proxy)
 
     def _plan(self) -> list[Step]:
         # Few groups, so that the steps of a pipeline depend on each other.
-        states = dict(self._rng.sample(list(self.groups.items()), 3))
+        states = {group: self.groups[group] for group in self._rng.sample(self._names, 3)}
         steps, size = [], 0
         for _ in range(self._rng.randint(1, self._profile.depth_max)):
             group = self._rng.choice(list(states))
-            step = next_step(self._rng, group, states[group])
+            step = self._profile.next_step(self._rng, group, states[group])
             steps.append(step)
             size += len(states[group].get("string") or b"")
             states[group] = {**states[group], **step.changes}

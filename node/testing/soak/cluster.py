@@ -9,133 +9,159 @@ from . import tiering
 from .failure import Failure, wait_until
 from .process import Launcher, Process
 from .resp import HOST
+from .site import Shard, Site
 
 BUS_OFFSET = 10_000
 DIRECTIVES = {
     "cluster-enabled": "yes",
     "durability": "quorum",
     "enable-debug-command": "local",
-    "raft-log-max-bytes": "2mb",
     "raft-segment-bytes": "512kb",
     # A busy machine should cause neither elections nor uncertain writes.
     "raft-election-timeout": "1000",
     "durability-timeout": "30000",
 }
-
-
-def _free_ports(candidates: range) -> Iterator[int]:
-    for port in random.sample(candidates, len(candidates)):
-        with socket.socket() as client, socket.socket() as bus:
-            try:
-                client.bind((HOST, port))
-                bus.bind((HOST, port + BUS_OFFSET))
-            except OSError:
-                continue
-        yield port
-    raise Failure("too few free ports; pass another range with --ports")
-
-
-def is_primary(node: Process) -> bool:
-    return node.info("durability")["durability_role"] == "leader"
-
-
-def own_slots(node: Process) -> list[int]:
-    line = next(it for it in node.text("CLUSTER", "NODES").splitlines() if "myself" in it)
-    ranges = [it.split("-") for it in line.split()[8:] if not it.startswith("[")]
-    return [slot for ends in ranges for slot in range(int(ends[0]), int(ends[-1]) + 1)]
+# The log grows with the rate, so that it covers an outage of the standby or the archiver.
+LOG_MIB_MIN, RATE_PER_LOG_MIB = 2, 100
 
 
 @dataclass(frozen=True)
-class Shard:
-    permanent: Process
-    restartable: Process
-    witness: Process
+class Setup:
+    ports: range
+    retention_s: int
+    rate: int
+    is_tiered: bool
+    has_standby: bool
 
-    @property
-    def data_nodes(self) -> tuple[Process, Process]:
-        return self.permanent, self.restartable
 
-    def other(self, node: Process) -> Process:
-        return self.restartable if node is self.permanent else self.permanent
-
-    def primary(self) -> Process:
-        wait_until("the shard has a primary", lambda: any(map(is_primary, self.data_nodes)))
-        return self.permanent if is_primary(self.permanent) else self.restartable
+def _free_port(host: str, candidates: range) -> int:
+    for port in random.sample(candidates, len(candidates)):
+        with socket.socket() as client, socket.socket() as bus:
+            try:
+                client.bind((host, port))
+                bus.bind((host, port + BUS_OFFSET))
+            except OSError:
+                continue
+        return port
+    raise Failure("no free port; pass another range with --ports")
 
 
 class Cluster:
-    def __init__(self, launcher: Launcher, ports: range, retention_s: int, is_tiered: bool) -> None:
+    def __init__(self, launcher: Launcher, setup: Setup) -> None:
         self.launcher = launcher
+        self.setup = setup
         self.processes: list[Process] = []
-        self._ports = _free_ports(ports)
-        self.is_tiered = is_tiered
-        data = DIRECTIVES | (tiering.DIRECTIVES if is_tiered else {})
-        self.shards = [
-            Shard(
-                self.add_server(f"data-{name}1", data),
-                self.add_server(f"data-{name}2", data),
-                self.add_server(f"witness-{name}", {**DIRECTIVES, "witness": "yes"}),
-            )
-            for name in "ab"
-        ]
+        self._hosts: Iterator[str] = (f"127.0.1.{number}" for number in range(1, 255))
+        self.sites = [self._add_site("east", "ab")]
+        seeds = [self.sites[0].seeds]
+        if setup.has_standby:
+            self.sites.append(self._add_site("west", "cd"))
+            seeds += ["--standby", self.sites[1].seeds]
+        # The site that accepts writes.
+        self.source = self.sites[0]
         self.nodes = list(self.processes)
-        self.data_nodes = [node for shard in self.shards for node in shard.data_nodes]
-        self.restartable_witness = self.shards[-1].witness
-        seeds = [node.address for node in self.data_nodes]
+        self.shards = [shard for site in self.sites for shard in site.shards]
+        self.data_nodes = [node for site in self.sites for node in site.data_nodes]
         self.permanent_proxy = self._add_proxy("proxy-replicas", [*seeds, "--replica-reads"])
         self.restartable_proxy = self._add_proxy("proxy-primaries", seeds)
         self.proxies = [self.permanent_proxy, self.restartable_proxy]
-        backup = ["backup", "archiver", "--follow", "--from", ",".join(seeds)]
-        backup += ["--keep", f"{retention_s}s", "--snapshot-every", f"{retention_s // 3}s"]
-        self.archiver = self._add("archiver", backup, 0)
+        # The archiver follows the first site in either role.
+        keep_s = setup.retention_s
+        backup = ["backup", "archiver", "--follow", "--from", self.sites[0].seeds]
+        backup += ["--keep", f"{keep_s}s", "--snapshot-every", f"{keep_s // 3}s"]
+        self.archiver = self._add("archiver", backup, HOST, 0)
 
-    def _add(self, name: str, arguments: list[str], port: int) -> Process:
-        self.processes.append(Process(self.launcher, name, arguments, port))
+    @property
+    def standby(self) -> Site:
+        return next(site for site in self.sites if site is not self.source)
+
+    def _add(self, name: str, arguments: list[str], host: str, port: int) -> Process:
+        self.processes.append(Process(self.launcher, name, arguments, host, port))
         return self.processes[-1]
 
+    def _endpoint(self) -> tuple[str, int]:
+        host = next(self._hosts)
+        return host, _free_port(host, self.setup.ports)
+
+    def _add_site(self, name: str, shard_names: str) -> Site:
+        log_mib = max(LOG_MIB_MIN, self.setup.rate // RATE_PER_LOG_MIB)
+        common = DIRECTIVES | {"raft-log-max-bytes": f"{log_mib}mb"}
+        data = common | (tiering.DIRECTIVES if self.setup.is_tiered else {})
+        shards = [
+            Shard(
+                self.add_server(f"data-{it}1", data),
+                self.add_server(f"data-{it}2", data),
+                self.add_server(f"witness-{it}", {**common, "witness": "yes"}),
+            )
+            for it in shard_names
+        ]
+        return Site(name, shards)
+
     def _add_proxy(self, name: str, arguments: list[str]) -> Process:
-        port = next(self._ports)
-        return self._add(name, ["proxy", "--bind", HOST, "--port", str(port), *arguments], port)
+        host, port = self._endpoint()
+        return self._add(
+            name, ["proxy", "--bind", host, "--port", str(port), *arguments], host, port
+        )
 
     def add_server(self, name: str, directives: dict[str, str]) -> Process:
-        port, password = next(self._ports), self.launcher.password
-        server = self._add(name, ["server", f"{name}.conf"], port)
+        (host, port), password = self._endpoint(), self.launcher.password
+        server = self._add(name, ["server", f"{name}.conf"], host, port)
         server.directory.mkdir()
-        lines = [f"bind {HOST}", f"port {port}", f"dir {name}"]
+        lines = [f"bind {host}", f"port {port}", f"dir {name}"]
         lines += [f"requirepass {password}", f"primaryauth {password}"]
         lines += [f"{directive} {value}" for directive, value in directives.items()]
         server.directory.with_suffix(".conf").write_text("\n".join(lines) + "\n")
         return server
 
     def start(self) -> None:
+        """Starts what clients need. The standby and the archive stay empty until `start_copies`."""
         for node in self.nodes:
             node.start()
         wait_until("the nodes listen", self._nodes_listen)
-        (self.launcher.directory / "cluster.toml").write_text(
-            "".join(
-                f'[[shard]]\nnodes = ["{it.permanent.address}", "{it.restartable.address}"]\n'
-                f'witnesses = ["{it.witness.address}"]\n'
-                for it in self.shards
-            )
-        )
-        self.launcher.tool("apply", "cluster.toml", "--yes")
-        for process in (*self.proxies, self.archiver):
-            process.start()
+        for site in self.sites:
+            (self.launcher.directory / f"{site.name}.toml").write_text(site.layout())
+            self.launcher.tool("apply", f"{site.name}.toml", "--yes")
+        for proxy in self.proxies:
+            proxy.start()
+        wait_until("the proxies serve", self._proxies_serve)
+        for proxy in self.proxies:
+            proxy.available.set()
+
+    def start_copies(self) -> None:
+        if self.setup.has_standby:
+            sites = ("--from", self.source.address, "--to", self.standby.address)
+            self.launcher.tool("standby", "create", *sites, "--yes")
+        self.archiver.start()
         self.wait_healthy()
 
     def _nodes_listen(self) -> bool:
         self.check_running()
         return all(node.info("server") for node in self.nodes)
 
+    def _proxies_serve(self) -> bool:
+        self.check_running()
+        return all(proxy.info("proxy")["proxy_all_slots_served"] == "1" for proxy in self.proxies)
+
+    def _site_is_healthy(self, site: Site) -> bool:
+        """With a standby, this includes a working link and a lag of at most 10 seconds."""
+        backup = ["--expect-backup"] if site is self.sites[0] else []
+        return self.launcher.try_tool("status", site.address, *backup, "--wait-healthy", "5s")
+
+    def _is_paired(self) -> bool:
+        return (
+            self.source.roles() == {"source"}
+            and self.standby.roles() == {"standby"}
+            and all(proxy.info("proxy")["proxy_standby_ok"] == "1" for proxy in self.proxies)
+        )
+
     def _is_healthy(self) -> bool:
         self.check_running()
-        status = ("status", self.nodes[0].address, "--expect-backup", "--wait-healthy", "5s")
-        return self.launcher.try_tool(*status) and all(
-            proxy.info("proxy")["proxy_all_slots_served"] == "1" for proxy in self.proxies
-        )
+        return all(map(self._site_is_healthy, self.sites)) and self._proxies_serve()
 
     def wait_healthy(self) -> None:
         wait_until("the cluster is healthy (see tools.log)", self._is_healthy)
+        if self.setup.has_standby:
+            wait_until(f"{self.source.name} is the source, with a standby", self._is_paired)
         for process in self.processes:
             process.available.set()
 

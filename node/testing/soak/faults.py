@@ -1,38 +1,30 @@
-"""Chooses faults from a seed and injects them, one at a time."""
+"""Injects the faults that `schedule` names, one at a time. A seed chooses their targets."""
 
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
 
-from .cluster import Cluster, is_primary, own_slots
+from . import switchover
+from .cluster import Cluster
 from .failure import Failure, wait_until
+from .network import Network
 from .process import Process
+from .resp import HOST
+from .site import Site, is_primary, own_slots
 
-ROLES = ("primary", "replica", "witness", "proxy")
-ROUND = (
-    *(f"{action} {role}" for action in ("kill", "restart", "pause") for role in ROLES),
-    "kill primary",
-    "pause primary",
-    "pause archiver",
-    "failover",
-    "migration",
-    "migration",
-)
 BURST_S = 0.05
+# Covers the start of the command.
+SWITCHOVER_BURST_S = 0.3
 # An election on a busy machine can abort a migration.
 MIGRATION_ATTEMPTS = 3
 FAILOVER_RETRY_S = 10
-
-
-def schedule(seed: int) -> Iterator[str]:
-    """The archiver is stopped only at the start, because a restart would hide a leak."""
-    rng = Random(f"{seed} schedule")
-    yield from ("kill archiver", "restart archiver")
-    while True:
-        yield from rng.sample(ROUND, len(ROUND))
+# The longer ones exceed `cluster-node-timeout`, and the time after which a switchover is cancelled.
+PARTITIONS_S = (1.5, 2, 3, 5, 8, 12, 20)
+# How far a switchover proceeds after the first demotion, until it is interrupted.
+SWITCHOVER_DELAYS_S = (0, 0, 0.003, 0.01, 0.03)
 
 
 def _migrations(node: Process) -> list[dict[object, object]]:
@@ -44,64 +36,128 @@ def _migrations(node: Process) -> list[dict[object, object]]:
 
 class Injector:
     def __init__(
-        self, cluster: Cluster, seed: int, burst: threading.Event, log: Callable[[str], None]
+        self,
+        cluster: Cluster,
+        network: Network | None,
+        seed: int,
+        burst: threading.Event,
+        log: Callable[[str], None],
     ) -> None:
         self._cluster = cluster
+        self._network = network
         self._rng = Random(f"{seed} faults")
         self._burst = burst
         self._log = log
 
     def inject(self, fault: str) -> None:
         """Returns when the cluster is healthy again."""
-        if fault == "failover":
-            shard = self._rng.choice(self._cluster.shards)
-            self._promote(shard.other(shard.primary()))
-        elif fault == "migration":
-            self._migrate()
-        else:
-            self._interrupt(*fault.split())
-        self._cluster.wait_healthy()
+        cluster = self._cluster
+        # Faults at the source matter more, because clients wait for it.
+        site = self._rng.choice([cluster.source, *cluster.sites])
+        match fault.split():
+            case ["failover"]:
+                shard = self._rng.choice(site.shards)
+                self._promote(shard.other(shard.primary()))
+            case ["migration"]:
+                self._migrate()
+            case ["switchover"]:
+                self._log(f"switchover to {cluster.standby.name}")
+                with self._under_load(SWITCHOVER_BURST_S):
+                    switchover.complete(cluster, cluster.standby)
+            case ["switchover", interruption]:
+                self._interrupt_switchover(interruption, site)
+            case ["partition" | "isolate", _]:
+                with self._partition(fault, site) as outage_s:
+                    time.sleep(outage_s)
+            case [action, role]:
+                target = self._target(site, role, restarts=action != "pause")
+                with self._under_load():
+                    self._interrupt(fault, target)
+        cluster.wait_healthy()
 
     @contextmanager
-    def _under_load(self) -> Iterator[None]:
+    def _under_load(self, burst_s: float = BURST_S) -> Iterator[None]:
         """Runs the clients at full speed from just before the block until just after its start."""
         self._burst.set()
         time.sleep(BURST_S)
-        timer = threading.Timer(BURST_S, self._burst.clear)
+        timer = threading.Timer(burst_s, self._burst.clear)
         timer.start()
         yield
         timer.join()
 
-    def _target(self, role: str, restarts: bool) -> Process:
+    def _target(self, site: Site, role: str, restarts: bool) -> Process:
         cluster = self._cluster
-        shard = self._rng.choice(cluster.shards)
+        shard = self._rng.choice(site.shards)
         match role:
             case "archiver":
                 return cluster.archiver
             case "proxy":
                 return cluster.restartable_proxy if restarts else self._rng.choice(cluster.proxies)
             case "witness":
-                return cluster.restartable_witness if restarts else shard.witness
+                return site.restartable_witness if restarts else shard.witness
         if not restarts:
             return shard.primary() if role == "primary" else shard.other(shard.primary())
         self._promote(shard.restartable if role == "primary" else shard.permanent)
         cluster.wait_healthy()
         return shard.restartable
 
-    def _interrupt(self, action: str, role: str) -> None:
-        target = self._target(role, restarts=action != "pause")
+    def _interrupt(self, fault: str, target: Process) -> None:
+        action = fault.split()[0]
         outage_s = self._rng.uniform(0.2 if action == "pause" else 1, 5)
-        self._log(f"{action} {role}: {target.name} for {outage_s:.1f} s")
-        with self._under_load():
-            if action == "pause":
-                target.send(signal.SIGSTOP)
-            else:
-                target.stop(signal.SIGKILL if action == "kill" else signal.SIGTERM)
-        time.sleep(outage_s)
+        self._log(f"{fault}: {target.name} for {outage_s:.1f} s")
         if action == "pause":
+            target.send(signal.SIGSTOP)
+            time.sleep(outage_s)
             target.send(signal.SIGCONT)
         else:
+            target.stop(signal.SIGKILL if action == "kill" else signal.SIGTERM)
+            time.sleep(outage_s)
             target.start()
+
+    @contextmanager
+    def _partition(self, fault: str, site: Site) -> Iterator[float]:
+        """Yields how long the block should last."""
+        assert self._network
+        action, role = fault.split()
+        if role == "sites":
+            inside, outside = self._cluster.source.nodes, self._cluster.standby.nodes
+        elif role == "link":
+            shard = self._rng.choice(site.shards)
+            inside, outside = [shard.permanent], [shard.restartable]
+        else:
+            inside = [self._target(site, role, restarts=False)]
+            outside = [node for node in self._cluster.nodes if node not in inside]
+        others = [node.host for node in outside] + [HOST] * (action == "isolate")
+        outage_s = self._rng.choice(PARTITIONS_S)
+        self._log(f"{fault}: {', '.join(node.name for node in inside)} for {outage_s} s")
+        with ExitStack() as stack:
+            with self._under_load():
+                stack.enter_context(self._network.partition([it.host for it in inside], others))
+            yield outage_s
+
+    def _interrupt_switchover(self, interruption: str, site: Site) -> None:
+        """Disturbs a switchover, and repeats the command with either site as its target."""
+        cluster = self._cluster
+        old, new = cluster.source, cluster.standby
+        victim = self._target(site, "primary", restarts=True) if interruption == "crash" else None
+        delay_s = self._rng.choice(SWITCHOVER_DELAYS_S)
+        with ExitStack() as network:
+            if interruption == "partition":
+                delay_s = network.enter_context(self._partition("partition sites", site))
+            with self._under_load(SWITCHOVER_BURST_S), switchover.attempt(cluster) as tool:
+                time.sleep(delay_s)
+                if victim:
+                    self._interrupt("kill primary", victim)
+                elif interruption == "partition":
+                    network.close()
+                else:
+                    tool.send_signal(signal.SIGKILL if interruption == "killed" else signal.SIGTERM)
+        outcome = switchover.outcome(old, new, tool.returncode)
+        target = self._rng.choice((old, new))
+        self._log(f"switchover to {new.name} ({interruption}): {outcome}; now to {target.name}")
+        if outcome == "unfinished":
+            time.sleep(self._rng.uniform(0, 3))
+        switchover.complete(cluster, target)
 
     def _promote(self, node: Process) -> None:
         retry_at = 0.0
@@ -125,7 +181,7 @@ class Injector:
 
     def _try_migrate(self, count: int, position: float) -> bool:
         # Slots leave the larger shard, so that a drift in size cannot look like a leak.
-        shards = sorted(self._cluster.shards, key=lambda it: len(own_slots(it.primary())))
+        shards = sorted(self._cluster.source.shards, key=lambda it: len(own_slots(it.primary())))
         target, source = shards[0].primary(), shards[-1].primary()
         owned = own_slots(source)
         slots = set(owned[int(position * (len(owned) - count)) :][:count])

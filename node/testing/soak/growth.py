@@ -5,6 +5,7 @@ percentile: a leak raises that floor, whereas a sawtooth, a fault or a spell of 
 adds peaks. A series has grown if its last level exceeds the second quarter's by its allowance.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum
 
@@ -22,6 +23,10 @@ class Verdict(IntEnum):
     INCONCLUSIVE = 3
 
 
+def worst(verdicts: Collection[Verdict]) -> Verdict:
+    return Verdict.FAILED if Verdict.FAILED in verdicts else max(verdicts)
+
+
 @dataclass(frozen=True)
 class Allowance:
     fraction: float
@@ -37,7 +42,10 @@ ALLOWANCES = {
     "disk_mib": Allowance(0.25, 4),
     "median_ms": Allowance(1, 1),
     "slowest_ms": Allowance(2, 20),
+    "lag_s": Allowance(1, 1),
 }
+# Only some runs have these metrics.
+OPTIONAL = ("lag_s",)
 RESET_BY_RESTART = ("memory_mib", "descriptors")
 LATENCIES = ("median_ms", "slowest_ms")
 PROBE_ALLOWANCE = Allowance(1, 0)
@@ -68,6 +76,8 @@ def judge(samples: Samples) -> tuple[Verdict, list[str]]:
     verdicts = set()
     lines = [f"{'metric':12}{'subject':16}{'second':>9}{'third':>9}{'last':>9}{'limit':>9}"]
     for metric, allowance in ALLOWANCES.items():
+        if metric in OPTIONAL and metric not in samples:
+            continue
         skipped = restarted if metric in RESET_BY_RESTART else set()
         series = {k: v for k, v in samples.get(metric, {}).items() if k not in skipped}
         for subject, points in (series or {"all": []}).items():
@@ -85,4 +95,4 @@ def judge(samples: Samples) -> tuple[Verdict, list[str]]:
             lines.append(
                 f"{metric:12}{subject:16}{''.join(f'{it:9.2f}' for it in figures)}  {note}"
             )
-    return (Verdict.FAILED if Verdict.FAILED in verdicts else max(verdicts)), lines
+    return worst(verdicts), lines

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .failure import TIMEOUT_S, Failure
-from .resp import HOST, Connection, Reply
+from .resp import Connection, Reply
 
 
 @dataclass(frozen=True)
@@ -49,11 +49,18 @@ class Launcher:
             raise Failure(f"`holdfast {' '.join(arguments)}` failed; see {self.log('tools')}")
 
 
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
 class Process:
-    def __init__(self, launcher: Launcher, name: str, arguments: list[str], port: int = 0) -> None:
+    def __init__(
+        self, launcher: Launcher, name: str, arguments: list[str], host: str, port: int
+    ) -> None:
         self.name = name
+        self.host = host
         self.port = port
-        self.address = f"{HOST}:{port}"
+        self.address = f"{host}:{port}"
         self.directory = launcher.directory / name
         # Counts deliberate stops, and rises before the signal is sent.
         self.stops = 0
@@ -100,25 +107,25 @@ class Process:
         if not (child := self._child):
             return None
         try:
-            pages = int(Path(f"/proc/{child.pid}/statm").read_text().split()[1])
+            resident = resident_bytes(child.pid)
             descriptors = len(os.listdir(f"/proc/{child.pid}/fd"))
         except OSError:
             return None
-        return (pages * os.sysconf("SC_PAGE_SIZE"), descriptors) if pages else None
+        return (resident, descriptors) if resident else None
 
-    def connect(self) -> Connection:
-        return Connection(self.port, self._launcher.password)
+    def connect(self, timeout_s: float = TIMEOUT_S) -> Connection:
+        return Connection(self.host, self.port, self._launcher.password, timeout_s)
 
-    def call(self, *command: bytes | str | int) -> Reply:
-        with closing(self.connect()) as connection:
+    def call(self, *command: bytes | str | int, timeout_s: float = TIMEOUT_S) -> Reply:
+        with closing(self.connect(timeout_s)) as connection:
             return connection.call(*command)
 
-    def text(self, *command: str) -> str:
-        reply = self.call(*command)
+    def text(self, *command: str, timeout_s: float = TIMEOUT_S) -> str:
+        reply = self.call(*command, timeout_s=timeout_s)
         if not isinstance(reply, bytes | str):
             raise Failure(f"{' '.join(command)} at {self.name} returned {reply!r}")
         return reply.decode() if isinstance(reply, bytes) else reply
 
-    def info(self, section: str) -> dict[str, str]:
-        lines = self.text("INFO", section).splitlines()
+    def info(self, section: str, timeout_s: float = TIMEOUT_S) -> dict[str, str]:
+        lines = self.text("INFO", section, timeout_s=timeout_s).splitlines()
         return dict(line.split(":", 1) for line in lines if ":" in line)

@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from .failure import TIMEOUT_S, Failure
+from .failure import Failure
 
+# The address from which clients, proxies and tools connect.
 HOST = "127.0.0.1"
 
 
@@ -21,13 +22,13 @@ Reply: TypeAlias = "str | bytes | int | Error | list[Reply] | None"
 
 
 class Connection:
-    def __init__(self, port: int, password: str) -> None:
-        self._socket = socket.create_connection((HOST, port), TIMEOUT_S)
+    def __init__(self, host: str, port: int, password: str, timeout_s: float) -> None:
+        self._socket = socket.create_connection((host, port), timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._input = self._socket.makefile("rb")
         try:
             if (reply := self.call("AUTH", password)) != "OK":
-                raise Failure(f"AUTH at port {port} returned {reply!r}")
+                raise Failure(f"AUTH at {host}:{port} returned {reply!r}")
         except BaseException:
             self.close()
             raise

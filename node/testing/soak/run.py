@@ -3,16 +3,21 @@
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from . import audit, samples, tiering
+from . import audit, cold, samples, switchover, tiering
 from .client import Client, Profile, Traffic
 from .cluster import Cluster
 from .failure import Failure, wait_until
-from .faults import Injector, schedule
+from .faults import Injector
 from .impatient import ImpatientClient
+from .model import State
+from .network import Network
+from .pace import Pace
+from .schedule import schedule
 
 
 def log(message: str) -> None:
@@ -20,18 +25,24 @@ def log(message: str) -> None:
 
 
 def _profiles(cluster: Cluster) -> list[Profile]:
-    return [
-        *(Profile([proxy], share=0.08) for proxy in cluster.proxies),
-        *(Profile([proxy], share=0.3, depth_max=32) for proxy in cluster.proxies),
+    proxies = cluster.proxies
+    profiles = [
+        *(Profile([proxy], share=0.08) for proxy in proxies),
+        *(Profile([proxy], share=0.25, depth_max=32) for proxy in proxies),
         # These read through one proxy what they have written through the other.
-        Profile(cluster.proxies, share=0.08, reconnect_chance=0.2),
-        Profile(cluster.proxies, share=0.16, depth_max=16, reconnect_chance=0.2),
+        Profile(proxies, share=0.08, reconnect_chance=0.2),
+        Profile(proxies, share=0.16, depth_max=16, reconnect_chance=0.2),
     ]
+    last = Profile(proxies, share=0.1, depth_max=8)
+    if cluster.setup.is_tiered:
+        last = replace(last, groups=cold.GROUPS, next_step=cold.next_step, fill=cold.fill)
+    return [*profiles, last]
 
 
 class Run:
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: Cluster, network: Network | None, seed: int) -> None:
         self._cluster = cluster
+        self._network = network
         self._seed = seed
         self._traffic = Traffic()
         self._clients = [
@@ -47,17 +58,26 @@ class Run:
         self._faults: Counter[str] = Counter()
         self._snapshots: set[tuple[str, str]] = set()
 
-    def start(self, rate: float, csv: Path) -> None:
+    def start(self, csv: Path) -> None:
         threading.excepthook = self._on_thread_error
-        self._cluster.start()
+        cluster = self._cluster
+        cluster.start()
+        log("the cluster has formed")
+        # The first copies of the standby and the archive then include cold values.
         for client in self._clients:
-            self._spawn(client.name, partial(client.run, rate))
+            client.fill()
+        self._traffic.latencies.clear()
+        cluster.start_copies()
+        pace = Pace(cluster.setup.rate)
+        for client in self._clients:
+            self._spawn(client.name, partial(client.run, pace))
         for impatient in self._impatient:
             self._spawn(impatient.name, partial(impatient.run, self._traffic.stop))
-        if self._cluster.is_tiered:
-            for node in self._cluster.data_nodes:
+        if cluster.setup.is_tiered:
+            # Only memory pressure spills the values of the other nodes.
+            for node in (shard.restartable for shard in cluster.shards):
                 self._spawn(f"spill-{node.name}", partial(tiering.spill, node, self._traffic.stop))
-        self._spawn("sampler", partial(samples.record, csv, self._cluster.processes, self._traffic))
+        self._spawn("sampler", partial(samples.record, csv, cluster, self._traffic, pace))
         log("the cluster is healthy, and the clients have started")
 
     def _spawn(self, name: str, work: Callable[[], None]) -> None:
@@ -73,10 +93,10 @@ class Run:
         if self._errors:
             raise Failure("\n".join(self._errors))
 
-    def inject_faults(self, duration_s: float, interval_s: float) -> None:
+    def inject_faults(self, faults: Sequence[str], duration_s: float, interval_s: float) -> None:
         end = time.monotonic() + duration_s
-        injector = Injector(self._cluster, self._seed, self._traffic.burst, log)
-        for fault in schedule(self._seed):
+        injector = Injector(self._cluster, self._network, self._seed, self._traffic.burst, log)
+        for fault in schedule(self._seed, faults):
             due = min(time.monotonic() + interval_s, end)
             while time.monotonic() < due:
                 self._check()
@@ -105,11 +125,14 @@ class Run:
         for impatient in self._impatient:
             impatient.finish()
         groups = {name: state for client in self._clients for name, state in client.groups.items()}
-        for proxy in cluster.proxies:
-            log(f"{proxy.name} has the model's {audit.compare_with_model(proxy, groups)} keys")
-        audit.compare_replicas(cluster)
-        log("the replicas equal their primaries")
-        if cluster.is_tiered:
+        self._compare_proxies(groups)
+        audit.compare_copies(cluster)
+        log(f"the {len(cluster.data_nodes)} data nodes have the digests of their shards")
+        if cluster.setup.has_standby:
+            switchover.complete(cluster, cluster.standby)
+            cluster.wait_healthy()
+            self._compare_proxies(groups)
+        if cluster.setup.is_tiered:
             for shard in cluster.shards:
                 log(tiering.check(shard.permanent.name, shard.permanent.info("ext_storage")))
         restored = audit.restore_archive(cluster)
@@ -117,6 +140,11 @@ class Run:
             f"the restored archive has the model's {audit.compare_with_model(restored, groups)} keys"
         )
         self._check()
+
+    def _compare_proxies(self, groups: dict[str, State]) -> None:
+        for proxy in self._cluster.proxies:
+            count = audit.compare_with_model(proxy, groups)
+            log(f"{proxy.name} has the model's {count} keys at {self._cluster.source.name}")
 
     def close(self) -> None:
         self._traffic.stop.set()
@@ -128,3 +156,5 @@ class Run:
             (f"{self._faults.total()} faults", self._faults),
         ):
             log(f"{title}: " + ", ".join(f"{n} {name}" for name, n in sorted(counter.items())))
+        if self._network:
+            log(f"partitions have dropped {self._network.dropped} packets")

@@ -3,15 +3,20 @@
 import csv
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
 from .client import Traffic
-from .process import Process
+from .cluster import Cluster
+from .failure import Failure
+from .pace import Pace
+from .process import Process, resident_bytes
 
 INTERVAL_S = 5
+# A paused or isolated node must not delay the samples.
+INFO_TIMEOUT_S = 0.5
 MIB = 1 << 20
 
 # Pairs of seconds since the start and value.
@@ -59,6 +64,18 @@ def _latencies(traffic: Traffic) -> Iterator[Row]:
             yield "slowest_ms", kind, max(times_ms)
 
 
+def _lag(nodes: Iterable[Process]) -> Iterator[Row]:
+    """Yields the highest lag that a primary of either site reports. -1 means unknown."""
+    lags = [-1.0]
+    for node in nodes:
+        with suppress(OSError, Failure):
+            lags.append(
+                float(node.info("durability", INFO_TIMEOUT_S).get("standby_lag_seconds", -1))
+            )
+    if max(lags) >= 0:
+        yield "lag_s", "standby", max(lags)
+
+
 def _probe_ms(path: Path) -> float:
     """Times a synced write, which depends on the machine's disk and scheduler but on no server."""
     with path.open("wb", buffering=0) as file:
@@ -68,7 +85,7 @@ def _probe_ms(path: Path) -> float:
         return (time.monotonic() - started) * 1000
 
 
-def record(path: Path, processes: Sequence[Process], traffic: Traffic) -> None:
+def record(path: Path, cluster: Cluster, traffic: Traffic, pace: Pace) -> None:
     """Appends samples until the traffic stops."""
     started = time.monotonic()
     with path.open("w", newline="") as file:
@@ -76,7 +93,11 @@ def record(path: Path, processes: Sequence[Process], traffic: Traffic) -> None:
         writer.writerow(("seconds", "metric", "subject", "value"))
         while not traffic.stop.wait(INTERVAL_S):
             seconds = round(time.monotonic() - started, 1)
-            rows = [row for process in processes for row in _resources(process)]
+            rows: list[Row] = [("operations", "clients", pace.operations)]
+            rows += (row for process in cluster.processes for row in _resources(process))
+            rows.append(("checker_mib", "soak", resident_bytes(os.getpid()) / MIB))
+            if cluster.setup.has_standby:
+                rows += _lag(cluster.data_nodes)
             rows += _latencies(traffic)
             rows.append(("probe_ms", "machine", _probe_ms(path.with_name("probe"))))
             writer.writerows((seconds, metric, it, round(value, 3)) for metric, it, value in rows)
