@@ -18,6 +18,8 @@ from .resp import Connection
 # which commands take effect exactly once.
 PIPELINE_BYTES = 1 << 19
 FILL_DEPTH = 32
+# Deeper pipelines work off a backlog with fewer commits, which take most of the CPU time.
+CATCH_UP_FACTOR = 4
 
 
 @dataclass(frozen=True)
@@ -65,7 +67,10 @@ class Client:
     def run(self, pace: Pace) -> None:
         while not self._traffic.stop.is_set():
             started = time.monotonic()
-            proxy, steps = self._rng.choice(self._profile.proxies), self._plan()
+            depth_max = self._profile.depth_max
+            if depth_max > 1 and pace.is_behind():
+                depth_max *= CATCH_UP_FACTOR
+            proxy, steps = self._rng.choice(self._profile.proxies), self._plan(depth_max)
             self.execute(proxy, steps)
             if self._rng.random() < self._profile.reconnect_chance:
                 self._disconnect(proxy)
@@ -74,11 +79,11 @@ class Client:
         for proxy in self._profile.proxies:
             self._disconnect(proxy)
 
-    def _plan(self) -> list[Step]:
+    def _plan(self, depth_max: int) -> list[Step]:
         # Few groups, so that the steps of a pipeline depend on each other.
         states = {group: self.groups[group] for group in self._rng.sample(self._names, 3)}
         steps, size = [], 0
-        for _ in range(self._rng.randint(1, self._profile.depth_max)):
+        for _ in range(self._rng.randint(1, depth_max)):
             group = self._rng.choice(list(states))
             step = self._profile.next_step(self._rng, group, states[group])
             steps.append(step)

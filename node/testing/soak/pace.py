@@ -14,10 +14,13 @@ class Pace:
         self._started = time.monotonic()
         self._lock = threading.Lock()
 
+    def is_behind(self) -> bool:
+        return self.operations < (time.monotonic() - self._started) * self._rate
+
     def record(self, operations: int, share: float, elapsed_s: float) -> float:
         """Counts a client's operations, and returns its pause. No client pauses during a backlog."""
         with self._lock:
             self.operations += operations
-        if self.operations < (time.monotonic() - self._started) * self._rate:
+        if self.is_behind():
             return 0
         return max(0, operations / (self._rate * share) - elapsed_s)

@@ -9,6 +9,9 @@ from .cluster import Cluster
 from .failure import TIMEOUT_S, Failure
 from .site import Site
 
+# The command first waits for a low lag, which never comes during a partition.
+DEMOTION_TIMEOUT_S = 3
+
 
 def _arguments(target: Site) -> list[str]:
     return ["standby", "switchover", "--to", target.address, "--yes"]
@@ -22,11 +25,12 @@ def attempt(cluster: Cluster) -> Iterator[subprocess.Popen[bytes]]:
         cluster.launcher.spawn("tools", _arguments(cluster.standby)) as tool,
     ):
         try:
-            deadline = time.monotonic() + TIMEOUT_S
+            deadline = time.monotonic() + DEMOTION_TIMEOUT_S
             while tool.poll() is None and time.monotonic() < deadline:
                 report = primary.call("INFO", "durability")
                 if isinstance(report, bytes) and b"standby_role:source" not in report:
                     break
+                time.sleep(0.001)
             yield tool
             tool.wait(TIMEOUT_S)
         except subprocess.TimeoutExpired:
