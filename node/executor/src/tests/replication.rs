@@ -198,12 +198,13 @@ fn persistently_garbled_stream_triggers_a_full_sync() {
 /// default it continues, as Valkey does.
 #[test]
 fn replica_exits_on_a_propagation_error_if_configured() {
-    for (behavior, run_state) in [
-        ("ignore", RunState::Running),
-        ("panic-on-replicas", RunState::Done),
-        ("panic", RunState::Done),
+    for (behavior, read_only, run_state) in [
+        ("ignore", "yes", RunState::Running),
+        ("panic-on-replicas", "yes", RunState::Done),
+        ("panic", "yes", RunState::Done),
+        ("panic", "no", RunState::Running),
     ] {
-        let mut t = Test::new(false);
+        let mut t = Test::with(false, &[("replica-read-only", read_only)]);
         t.ex.core
             .config
             .force("propagation-error-behavior", behavior)

@@ -126,7 +126,8 @@ impl Upstream {
             // order to copy the data again.
             "panic" if is_file => !self.unapplied.is_stored,
             "ignore" => false,
-            _ => !is_file,
+            // On a writable replica, a client's write may be the cause. Valkey continues too.
+            _ => !is_file && (core.settings.replica_read_only || core.settings.mode.is_durable()),
         }
     }
 }
