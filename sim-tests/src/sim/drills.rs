@@ -114,7 +114,9 @@ impl Drills<'_> {
         link.call(argv(&["SET", "k", "1"])).await.ok()?;
         link.snapshot(shard, true).await.ok()?;
         link.call(argv(&["FLUSHDB"])).await.ok()?;
-        let flushed = link.applied(shard).await.ok()?;
+        let log = link.request(Request::Info, LogInfo::decode).await.ok()?;
+        // A node that has handed over forwards the flush, and may not have applied it yet.
+        let flushed = log.is_primary.then_some(log.last.index)?;
         for _ in 0..3 {
             link.call(argv(&["INCR", "k"])).await.ok()?;
             link.snapshot(shard, true).await.ok()?;
