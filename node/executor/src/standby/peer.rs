@@ -19,6 +19,7 @@ pub(super) struct Peer {
     /// Whether the peer connects to this site with TLS.
     pub uses_tls: Option<bool>,
     pub is_fenced: bool,
+    pub is_demoted: bool,
     /// The problem that the last report showed, and its time.
     reported_problem: Option<(Problem, u64)>,
     /// The lag, and when it was measured.
@@ -83,6 +84,7 @@ pub(super) fn on_report(ex: &mut Executor, report: Report) {
     peer.lag = lag_ms.map(|it| (it, now_ms)).or(peer.lag);
     if report.is_leader {
         peer.is_fenced = matches!(theirs.role, Role::Fenced { .. });
+        peer.is_demoted = matches!(theirs.role, Role::Demoted { .. });
         let problem = match own.conflicts_with(theirs) {
             true => Some(Problem {
                 kind: ProblemKind::TwoSources,

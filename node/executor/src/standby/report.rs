@@ -118,6 +118,9 @@ pub(crate) fn link(ex: &Executor) -> Option<StandbyLink> {
         ProblemKind::Settings => "settings",
         ProblemKind::TwoSources => "two_sources",
     });
+    // The link works, but neither site accepts writes.
+    let is_switching = role.is_mirror() && ex.standby.peer.is_demoted;
+    let problem = problem.or(is_switching.then_some("source_demoted"));
     Some(StandbyLink {
         role: role.name().into(),
         lag_ms: lag_ms(ex),

@@ -239,6 +239,20 @@ fn a_mirror_repeats_the_script_flushes_of_its_source() {
 }
 
 #[test]
+fn a_mirror_reports_a_demoted_source() {
+    let mut site = Site::source();
+    let source = site.report().pairing.unwrap().role;
+    site.change(Action::Demote);
+    let demoted = site.report().pairing.unwrap().role;
+    site.follow();
+    for (role, problem) in [(demoted, Some("source_demoted")), (source, None)] {
+        site.receive_report(2, role);
+        let link = crate::standby::report::link(&site.t.ex).unwrap();
+        assert_eq!(link.problem.as_deref(), problem);
+    }
+}
+
+#[test]
 fn a_reset_deletes_data_only_on_request() {
     let mut site = Site::new();
     let reset = |replace| Action::Reset {

@@ -117,8 +117,7 @@ fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     shard.primary.as_ref()?;
     let about = |text: &str| format!("{} {text}", view.subject(shard));
     let warn = |kind, text: &str, remedy: &str| Some(Warning.problem(kind, about(text), remedy));
-    let switch =
-        "If no switchover is running, complete it: holdfast standby switchover --to HOST:PORT";
+    let switch = "If no switchover is running, end it at either site: holdfast standby switchover --to HOST:PORT";
     let check = "If this lasts, check the other site, and the network between the sites.";
     let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
     let Some(link) = &shard.log.standby else {
@@ -153,6 +152,11 @@ fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         ("standby", ..) if links.any(|it| it.role == "source") => Some(Critical.problem(
             "standby_switching",
             about("is a standby, but other shards take writes"),
+            switch,
+        )),
+        (_, Some(problem), _) if problem == "source_demoted" => Some(Critical.problem(
+            "standby_switching",
+            about("is a standby whose source has stopped writes for a switchover"),
             switch,
         )),
         (_, Some(problem), _) if problem == "gap" && link.is_peer_fenced => warn(

@@ -58,6 +58,12 @@ fn only_a_link_with_verified_progress_is_healthy() {
 }
 
 #[test]
+fn a_standby_reports_that_its_source_takes_no_writes() {
+    let world = paired("standby", |it| it.problem = Some("source_demoted".into()));
+    check(world, NotServing, "standby_switching");
+}
+
+#[test]
 fn a_link_problem_does_not_hide_an_incomplete_copy() {
     for role in ["source", "standby"] {
         let world = paired(role, |it| {

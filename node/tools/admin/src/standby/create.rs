@@ -156,6 +156,13 @@ fn approve(
     let is_outdated = to
         .pairings()
         .any(|own| from.pairings().any(|it| it.copy != own.copy));
+    if is_fenced {
+        let dir = value::<String>(&options.matches, "save-dir").expect("a default");
+        screen.line(&format!(
+            "The unshipped writes of {} will first be saved in '{dir}'.",
+            to.name
+        ));
+    }
     if create.replace || is_fenced || is_outdated {
         screen.line(&format!(
             "All data of {} will be deleted and copied again.",
