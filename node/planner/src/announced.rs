@@ -1,4 +1,4 @@
-//! Checks the announced addresses of data nodes that have answered, possibly at another address.
+//! Checks the announced addresses of nodes that have answered, possibly at another address.
 
 use crate::Observation;
 use crate::reachability::TIMED_OUT;
@@ -28,9 +28,11 @@ impl Announced {
         };
         let mut found = Announced::default();
         for (_, report) in reports {
-            if report.me.is_witness || report.is_derived {
+            if report.is_derived {
                 continue;
             }
+            // Clients need no witness, but tools prefer its own address to a load balancer's.
+            let has_clients = !report.me.is_witness;
             // Clients get the address from the other nodes.
             let mut views = reports.iter().filter_map(|it| it.1.peer(&report.me.id));
             let Some(peer) = views.find(|it| it.is_connected) else {
@@ -38,10 +40,10 @@ impl Announced {
             };
             let addresses = peer.addresses(round.is_tls);
             if addresses.iter().any(|it| answering.contains(it)) {
-                found.is_any_reached = true;
+                found.is_any_reached |= has_clients;
             } else if let Some(new) = addresses.iter().find(|it| !round.probes.contains_key(*it)) {
                 found.pending.push(new.clone());
-            } else if let Some(dead) = addresses.iter().find(is_dead) {
+            } else if let Some(dead) = addresses.iter().find(is_dead).filter(|_| has_clients) {
                 found.unreachable.insert(peer.id.clone(), dead.clone());
             }
         }

@@ -1,8 +1,9 @@
 //! The results of querying nodes, and the discovery of further nodes from them.
 
 use crate::announced::Announced;
-use crate::report::{NodeReport, listed_address};
+use crate::report::{NodeReport, join_address, listed_address, split_address};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// The result of querying one address.
 #[derive(Clone, Debug)]
@@ -37,13 +38,28 @@ impl Observation {
         self.probes.get(address)?.report.as_ref().ok()
     }
 
+    /// Returns whether the probed `address` is known to belong to the node that answered there.
+    fn is_direct(&self, address: &str, report: &NodeReport) -> bool {
+        let Some((_, port)) = split_address(address) else {
+            return false;
+        };
+        let (ip, me) = (&self.probes[address].ip, &report.me);
+        let is_loopback = ip.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
+        let (own, resolved) = (me.addresses(self.is_tls), join_address(ip, port));
+        is_loopback && [me.port, me.tls_port].contains(&port)
+            || own.iter().any(|it| it == address || *it == resolved)
+    }
+
     /// Returns the address and report of each seed, and of each node that is known to a seed
     /// directly or indirectly. This omits an unrelated node that has taken over a member's address.
     pub fn reports(&self) -> Vec<(&str, &NodeReport)> {
-        // A seed's address overrides other addresses of the same node.
+        // Of a node's addresses, the last one counts. A seed overrides the others, unless it is
+        // indirect: a load balancer may take the next connection to another node.
         let addresses = self.probes.keys().chain(self.seeds.iter().rev());
         let answers = addresses.filter_map(|at| Some((at.as_str(), self.report_at(at)?)));
-        let mut unvisited: BTreeMap<_, _> = answers.map(|it| (&it.1.me.id, it)).collect();
+        let mut answers = Vec::from_iter(answers);
+        answers.sort_by_cached_key(|&(at, report)| self.is_direct(at, report));
+        let mut unvisited = BTreeMap::from_iter(answers.into_iter().map(|it| (&it.1.me.id, it)));
         let seeds = self.seeds.iter().filter_map(|seed| self.report_at(seed));
         let mut found: Vec<_> = seeds.filter_map(|it| unvisited.remove(&it.me.id)).collect();
         let mut next = 0;

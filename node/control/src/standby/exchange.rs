@@ -129,18 +129,17 @@ fn reachable(addresses: &[String], origin: &str) -> Vec<String> {
     sorted.into_iter().take(ADDRESSES_MAX).collect()
 }
 
-enum Found {
-    Leader(Box<Client>),
+struct Found {
+    /// The connection, if the node leads the peer shard.
+    leader: Option<Client>,
     /// The addresses of the peer shard's data nodes.
-    Referral(Vec<String>),
+    named: Vec<String>,
 }
 
 async fn visit(link: &Link, pairing: &Pairing, address: &str) -> Result<Found, Failure> {
     let (mut client, report) =
         Client::log_in(&link.credentials.tls, address, &pairing.terms).await?;
-    if report.shard == pairing.peer && report.is_leader {
-        return Ok(Found::Leader(Box::new(client)));
-    }
+    let is_leader = report.shard == pairing.peer && report.is_leader;
     let named = match report.shard == pairing.peer {
         true => report.addresses,
         false => Vec::decode(
@@ -149,15 +148,22 @@ async fn visit(link: &Link, pairing: &Pairing, address: &str) -> Result<Found, F
                 .await?,
         )?,
     };
-    Ok(Found::Referral(reachable(&named, address)))
+    Ok(Found {
+        leader: is_leader.then_some(client),
+        named: reachable(&named, address),
+    })
 }
 
 /// Tries all known addresses at once, so that dead nodes do not delay the search.
+///
+/// An address that the leader does not announce is the last resort: if it is a load balancer's, the
+/// link's other connections can arrive at other nodes.
 async fn search(link: &Link) -> Result<(String, Client), Option<Problem>> {
     let pairing = &link.pairing();
     let mut addresses = [&pairing.learned[..], &pairing.terms.seeds[..]].concat();
     let (mut seen, mut visits) = (BTreeSet::new(), FuturesUnordered::new());
     let (mut members, mut problems) = (BTreeSet::from_iter(pairing.learned.clone()), Vec::new());
+    let mut indirect = None;
     loop {
         for address in std::mem::take(&mut addresses) {
             if seen.len() < VISITS_MAX && seen.insert(address.clone()) {
@@ -165,8 +171,12 @@ async fn search(link: &Link) -> Result<(String, Client), Option<Problem>> {
             }
         }
         match visits.next().await {
-            Some((Ok(Found::Leader(client)), address)) => return Ok((address, *client)),
-            Some((Ok(Found::Referral(named)), _)) => {
+            Some((Ok(Found { leader, named }), address)) => {
+                match leader {
+                    Some(client) if named.contains(&address) => return Ok((address, client)),
+                    Some(client) => indirect = Some((address, client)),
+                    None => {}
+                }
                 members.extend(named.clone());
                 addresses = named;
             }
@@ -177,6 +187,9 @@ async fn search(link: &Link) -> Result<(String, Client), Option<Problem>> {
             }
             None => break,
         }
+    }
+    if let Some(found) = indirect {
+        return Ok(found);
     }
     // Report the most specific failure, preferably of one of the peer's own nodes.
     problems.sort_by_key(|(address, it)| {

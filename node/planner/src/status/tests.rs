@@ -55,6 +55,23 @@ fn an_old_node_of_a_migration_is_not_offered_as_a_member() {
 }
 
 #[test]
+fn a_node_is_named_by_a_load_balancer_only_if_its_own_address_fails() {
+    for node in ["a1", "w1"] {
+        let mut world = cluster();
+        let own = world.0.probes.remove(&address(node)).expect("a node");
+        let mut balanced = own.clone();
+        balanced.ip = "10.96.0.9".into();
+        world.0.seeds = vec![address("service")];
+        world.0.probes.insert(address("service"), balanced);
+        assert_eq!(world.0.pending(), [address(node)]);
+        world.0.probes.insert(address(node), own);
+        assert_eq!(world.observe().name(node), address(node));
+        let world = failing(world, node, "timed out");
+        assert_eq!(world.observe().name(node), address("service"));
+    }
+}
+
+#[test]
 fn a_wiped_witness_must_be_replaced() {
     let problems = Status::of(&cluster().wiped("w1").observe()).problems;
     let down = problems.iter().find(|it| it.kind == "node_down").unwrap();

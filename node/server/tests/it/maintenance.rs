@@ -43,12 +43,19 @@ pub struct Balancer {
 
 impl Balancer {
     pub fn start(target: u16) -> Balancer {
+        Balancer::start_with_first(target, target)
+    }
+
+    /// Sends only the first connection to `first`.
+    pub fn start_with_first(first: u16, target: u16) -> Balancer {
         let (port, target) = (free_port(), Arc::new(AtomicU16::new(target)));
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
         let current = target.clone();
         std::thread::spawn(move || {
+            let mut first = Some(first);
             for client in listener.incoming().flatten() {
-                let address = ("127.0.0.1", current.load(Ordering::Relaxed));
+                let port = first.take().unwrap_or(current.load(Ordering::Relaxed));
+                let address = ("127.0.0.1", port);
                 let server = Arc::new(TcpStream::connect(address).expect("a running node"));
                 let client = Arc::new(client);
                 for (from, to) in [(client.clone(), server.clone()), (server, client)] {
