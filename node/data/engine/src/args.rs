@@ -7,6 +7,7 @@ use crate::call::{Block, Call, CmdError, CmdResult, DONE, Outcome, Wakes};
 use crate::glob;
 use crate::number::parse_f64;
 pub use crate::rng::distinct_below;
+use crate::scan_cursor::ScanCursor;
 use crate::value::DataType;
 
 /// Parses an argument as an integer within `range`. Returns `error` if it is not an integer or is
@@ -117,15 +118,6 @@ pub struct ScanArgs<'a> {
     pub keys_only: bool,
 }
 
-pub fn scan_cursor(call: &Call<'_>, index: usize) -> Result<u64, CmdError> {
-    let text = call.arg(index);
-    std::str::from_utf8(text)
-        .ok()
-        .filter(|t| !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit()))
-        .and_then(|t| t.parse().ok())
-        .ok_or(CmdError::Static("ERR invalid cursor"))
-}
-
 impl<'a> ScanArgs<'a> {
     /// Parses the options, starting at argument 3. `keys_only` is the command's name for that
     /// option (`NOVALUES` or `NOSCORES`), if it has one.
@@ -178,10 +170,10 @@ impl<'a> ScanArgs<'a> {
     pub fn run(
         &self,
         call: &mut Call<'_>,
-        mut cursor: u64,
+        start: ScanCursor,
         mut step: impl FnMut(u64, &mut dyn FnMut(&[u8], Option<&[u8]>)) -> u64,
     ) {
-        let mut buffer = Vec::new();
+        let (mut cursor, mut buffer) = (start.position, Vec::new());
         let mut body = call.reply.part(&mut buffer);
         let mut parts = 0;
         let mut looked_at = 0;
@@ -207,7 +199,7 @@ impl<'a> ScanArgs<'a> {
             }
         }
         call.reply_array(2);
-        call.reply_bulk(cursor.to_string().as_bytes());
+        start.reply(call, cursor);
         call.reply_array(parts);
         call.reply.append(&body);
     }

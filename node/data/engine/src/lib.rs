@@ -98,6 +98,7 @@ pub mod repair;
 pub mod retained;
 pub mod rng;
 pub mod rows;
+mod scan_cursor;
 mod series_config;
 pub mod sha1;
 mod simd;

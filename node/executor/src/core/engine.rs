@@ -82,6 +82,7 @@ impl Core {
         let present = self.engine.config();
         EngineConfig {
             shares_cursors: present.shares_cursors,
+            cursor_site: self.cursor_site(),
             collate: self.host.collation(),
             ..engine_config(&self.config, &self.settings, present.hash_seed)
         }

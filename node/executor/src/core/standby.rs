@@ -16,6 +16,11 @@ impl Core {
         self.shard.leadership.is_standby()
     }
 
+    /// Returns a bit in which a paired shard differs from its peer.
+    pub(crate) fn cursor_site(&self) -> Option<bool> {
+        Some(self.pairing()?.peer < self.shard.journal.slots()?.shard())
+    }
+
     /// Returns whether the shard is a mirror without a complete copy.
     pub(crate) fn is_standby_incomplete(&self) -> bool {
         self.pairing().is_some_and(|it| it.role.is_incomplete())

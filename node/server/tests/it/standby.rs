@@ -8,6 +8,7 @@ use crate::tools;
 use holdfast_feed::{Batch, Start};
 use holdfast_ids::SlotRanges;
 use holdfast_standby::{Action, Pairing, Report, Request, Wire};
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -347,6 +348,55 @@ fn create_through_port_forwards_records_the_addresses_of_the_nodes() {
     for (site, port) in [(&mut east, to), (&mut west, from)] {
         assert_eq!(pairing(site).terms.seeds, [format!("127.0.0.1:{port}")]);
     }
+}
+
+#[test]
+fn a_scan_misses_nothing_across_switchovers() {
+    const COUNT: usize = 2000;
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    let mut clients = [primary(&mut east), primary(&mut west)];
+    let names = Vec::from_iter((0..COUNT).map(|n| format!("m{n}")));
+    let pairs = |format: fn(&String) -> String| Vec::from_iter(names.iter().map(format)).join(" ");
+    clients[0].run(&format!("MSET {}", pairs(|it| format!("{it} 1"))));
+    clients[0].run(&format!("HSET hash {}", pairs(|it| format!("{it} 1"))));
+    clients[0].run(&format!("ZADD zset {}", pairs(|it| format!("1 {it}"))));
+    clients[0].run(&format!("SADD set {}", names.join(" ")));
+    succeed(&format!("create --from {from} --to {to}"));
+    for (source, target) in [(0, to), (1, from)] {
+        let commands = ["SCAN", "HSCAN hash", "ZSCAN zset", "SSCAN set"];
+        let mut scans = commands.map(|it| (it, "0".to_owned(), BTreeSet::new()));
+        for (site, count) in [(source, COUNT / 2), (1 - source, COUNT * 10)] {
+            for (command, cursor, found) in &mut scans {
+                let reply = words(&clients[site].run(&format!("{command} {cursor} COUNT {count}")));
+                let mut words = reply.split(' ').map(String::from);
+                *cursor = words.next().expect("a cursor");
+                found.extend(words.filter(|it| it.starts_with('m')));
+                assert_eq!(cursor == "0", site != source, "{command}");
+            }
+            succeed(&format!("switchover --to {target}"));
+        }
+        for (command, _, found) in scans {
+            assert_eq!(found.len(), COUNT, "{command}");
+        }
+    }
+}
+
+#[test]
+fn commands_work_through_load_balancers() {
+    let mut sites = [(); 2].map(|()| Cluster::durable_server());
+    let mut balancers = || {
+        sites.each_mut().map(|(site, [.., witness])| {
+            let primary = site.primary();
+            Balancer::start_with_first(site.port(primary), site.port(*witness)).port
+        })
+    };
+    let [from, to] = balancers();
+    succeed(&format!("create --from {from} --to {to}"));
+    let [from, to] = balancers();
+    succeed(&format!("switchover --from {from} --to {to}"));
+    let [(east, _), (west, _)] = &mut sites;
+    assert_read_only(east);
+    primary(west).ok("SET moved 1");
 }
 
 #[test]

@@ -3,12 +3,12 @@
 //! As in Valkey, a cursor holds the hash table cursor in its high bits and, in cluster mode, the
 //! slot in its low 14 bits.
 
-use crate::args;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
 use crate::engine::{Engine, is_live};
 use crate::glob;
 use crate::policy::{AtProxy, Merge};
 use crate::rows::Row;
+use crate::scan_cursor::ScanCursor;
 use crate::slots::crc16;
 use crate::spec::{Command, Group};
 use crate::value::Type;
@@ -106,13 +106,18 @@ impl<'a> ScanOptions<'a> {
 }
 
 fn scan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = args::scan_cursor(call, 1)?;
+    // In a cluster, the proxy names the shard in the cursor, which also tells the sites apart.
+    let site = engine
+        .config()
+        .cursor_site
+        .filter(|_| !engine.config().cluster);
+    let cursor = ScanCursor::parse(call, 1, site)?;
     let options = ScanOptions::parse(engine, call, false)?;
     let only = options.pattern_slot().filter(|_| engine.config().cluster);
     let slots = only.map_or(0..=SLOTS - 1, |slot| slot..=slot);
-    let found = walk(engine, call, cursor, slots, &options);
+    let found = walk(engine, call, cursor.position, slots, &options);
     call.reply_array(2);
-    call.reply_bulk(found.cursor.to_string().as_bytes());
+    cursor.reply(call, found.cursor);
     found.reply_keys(call);
     DONE
 }

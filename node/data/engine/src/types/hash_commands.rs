@@ -9,6 +9,7 @@ use crate::args::{self, ScanArgs};
 use crate::decimal::{self, DecimalError};
 use crate::rng::select;
 use crate::rows::{Row, key_at};
+use crate::scan_cursor::ScanCursor;
 use crate::spec::{Command, Group};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::{Proto, format_i64};
@@ -626,7 +627,7 @@ fn hrandfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn hscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = args::scan_cursor(call, 2)?;
+    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_site)?;
     let Some(hash) = engine.read::<HashValue>(call, call.arg(1))? else {
         args::reply_empty_scan(call);
         return DONE;

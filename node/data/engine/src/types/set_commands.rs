@@ -8,6 +8,7 @@ use crate::args::{self, ScanArgs};
 use crate::call::LOGGED_COPIES;
 use crate::logged_result::Examines;
 use crate::rows::{Row, counted_keys, key_at, keys_from};
+use crate::scan_cursor::ScanCursor;
 use crate::spec::{Command, Group};
 use crate::value::{DataType, Value, ValueRef};
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Ttl};
@@ -523,7 +524,7 @@ fn sunioncard(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn sscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = args::scan_cursor(call, 2)?;
+    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_site)?;
     let Some(set) = engine.read::<SetValue>(call, call.arg(1))? else {
         args::reply_empty_scan(call);
         return DONE;

@@ -7,6 +7,7 @@ use super::zset_value::{Entries, Entry, Inserted};
 use crate::args::{self, ScanArgs};
 use crate::number::format_17_digits;
 use crate::rows::{Row, counted_keys, key_at, key_range};
+use crate::scan_cursor::ScanCursor;
 use crate::spec::{Command, Group};
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 use holdfast_resp::{Proto, format_i64};
@@ -616,7 +617,7 @@ fn zrandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn zscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = args::scan_cursor(call, 2)?;
+    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_site)?;
     let Some(zset) = engine.read::<ZsetValue>(call, call.arg(1))? else {
         args::reply_empty_scan(call);
         return DONE;
