@@ -82,10 +82,12 @@ pub enum Action {
     /// Fences a source. One that has been demoted meanwhile may be able to follow instead.
     Fence {
         fork: Option<Position>,
+        by: u64,
     },
     /// Fences a demoted shard that cannot follow its peer.
     FenceDemoted {
         fork: Option<Position>,
+        by: u64,
     },
     Remove,
 }
@@ -158,6 +160,19 @@ fn accept(
     )?;
     let peer = terms.peer_of(shard).ok_or(Refusal::Invalid)?;
     Ok((terms, peer))
+}
+
+/// If both sites were promoted, the peer's `fork` dates from an earlier change of roles. The entries
+/// that a shard in `role` has mirrored since then are not its own writes.
+fn skip_mirrored(fork: Position, role: Role) -> Position {
+    match role {
+        Role::Source {
+            is_copied: true,
+            since,
+            fork: Some(_),
+        } if fork.index < since.index => since,
+        _ => fork,
+    }
 }
 
 impl Change {
@@ -272,9 +287,12 @@ impl Change {
                 next.generation = next.stopped.take().ok_or(Refusal::Stale)?;
                 next.role = source;
             }
-            (&Action::Fence { fork }, Role::Source { .. })
-            | (&Action::FenceDemoted { fork }, Role::Demoted { .. }) => {
-                next.role = Role::Fenced { fork }
+            (&Action::Fence { fork, by }, role @ Role::Source { .. })
+            | (&Action::FenceDemoted { fork, by }, role @ Role::Demoted { .. }) => {
+                next.role = Role::Fenced {
+                    fork: fork.map(|it| skip_mirrored(it, role)),
+                    by: self.later(by)?,
+                }
             }
             _ if current.stopped.is_some() => return Err(Refusal::Stale),
             (Action::Copy, Role::Mirror(Progress::Empty)) => {
@@ -351,8 +369,14 @@ impl Pairing {
                         Action::Follow { generation, since }
                     }
                     Role::Mirror(_) if is_linked => Action::Follow { generation, since },
-                    Role::Source { .. } => Action::Fence { fork },
-                    Role::Demoted { .. } => Action::FenceDemoted { fork },
+                    Role::Source { .. } => Action::Fence {
+                        fork,
+                        by: generation,
+                    },
+                    Role::Demoted { .. } => Action::FenceDemoted {
+                        fork,
+                        by: generation,
+                    },
                     Role::Mirror(_) | Role::Fenced { .. } => return None,
                 }
             }

@@ -92,6 +92,8 @@ pub enum Role {
     /// is unknown.
     Fenced {
         fork: Option<Position>,
+        /// The generation that has fenced the shard, which a promotion must exceed.
+        by: u64,
     },
 }
 
@@ -132,8 +134,8 @@ impl Role {
 pub struct Pairing {
     /// Identifies the relationship. Never 0.
     pub id: u64,
-    /// Rises by 1 when a switchover is decided, and by at least 2 with a forced promotion or a new
-    /// copy.
+    /// Rises by 1 when a switchover is decided, by 2 with a new copy, and by much more with a forced
+    /// promotion.
     pub generation: u64,
     /// Identifies the latest order for a copy.
     pub copy: u64,
@@ -164,6 +166,14 @@ impl Pairing {
         pairing
     }
 
+    /// Returns the highest generation of either site that the pairing records.
+    pub fn highest_generation(&self) -> u64 {
+        match self.role {
+            Role::Fenced { by, .. } => by.max(self.generation),
+            _ => self.generation,
+        }
+    }
+
     /// Returns whether the shard should apply its peer's snapshot or records.
     pub fn is_reading(&self) -> bool {
         self.stopped.is_none() && matches!(self.role, Role::Mirror(it) if it != Progress::Empty)
@@ -179,7 +189,10 @@ impl Pairing {
     /// A rebuilt log may lack entries, so a mirror's position no longer describes its data.
     pub fn on_rebuilt(&mut self) {
         if self.role.position().is_some() {
-            self.role = Role::Fenced { fork: None };
+            self.role = Role::Fenced {
+                fork: None,
+                by: self.generation,
+            };
         }
     }
 }

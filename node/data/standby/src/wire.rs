@@ -178,14 +178,14 @@ enums! {
     Progress { 0 Empty, 1 Copying, 2 At { position, complete_ms } }
     Role {
         0 Source { is_copied, since, fork }, 1 Demoted { index, time_ms }, 2 Mirror(progress),
-        3 Fenced { fork }
+        3 Fenced { fork, by }
     }
     Action {
         0 Pair { generation, copy, terms }, 1 Reset { generation, copy, terms, slots, replace },
         2 Copy, 3 Copied, 4 Update { terms }, 5 Learn { addresses }, 6 Demote, 7 Promote { index },
         8 Follow { generation, since }, 9 Refuse, 10 Resume, 11 Stop { generation }, 12 Force,
-        13 Fence { fork }, 14 Remove, 15 Admit { terms }, 16 Retire { kept },
-        17 FenceDemoted { fork }
+        13 Fence { fork, by }, 14 Remove, 15 Admit { terms }, 16 Retire { kept },
+        17 FenceDemoted { fork, by }
     }
     ProblemKind {
         0 Unreachable, 1 Tls, 2 Rejected, 3 Gap, 4 Full, 5 Apply, 6 Settings, 7 TwoSources

@@ -115,11 +115,12 @@ fn fence_dropped(target: &Paired<'_>, sources: &[Paired<'_>]) -> Option<Order> {
     else {
         return None;
     };
-    let is_outdated = sources
-        .iter()
-        .any(|it| it.pairing.generation > target.pairing.generation);
-    (is_outdated && target.report.slots.is_empty())
-        .then(|| target.order(Action::Fence { fork: Some(since) }))
+    let (fork, by) = (
+        Some(since),
+        sources.iter().map(|it| it.pairing.generation).max()?,
+    );
+    (by > target.pairing.generation && target.report.slots.is_empty())
+        .then(|| target.order(Action::Fence { fork, by }))
 }
 
 fn check_sites(from: &[Report], to: &[Report]) -> Result<(), Refused> {

@@ -8,6 +8,10 @@ use super::{
 use crate::{Action, Report};
 use holdfast_ids::SLOTS;
 
+/// A promotion must supersede the switchovers and new copies that the other site has begun unseen.
+/// Each of those raises the generation by at most 2.
+const SKIPPED_GENERATIONS: u64 = 1_000_000;
+
 /// Makes `to` the source. `from` has the reports of the other site that are available.
 pub fn promote(from: &[Report], to: &[Report]) -> Result<Step, Refused> {
     if lacks_leader(&[], to) {
@@ -48,7 +52,10 @@ pub fn promote(from: &[Report], to: &[Report]) -> Result<Step, Refused> {
                 .iter()
                 .all(|it| it.pairing.generation < begun || is_source_of(it, begun))
         })
-        .unwrap_or_else(|| next_generation(&shards).max(next_generation(&others)));
+        .unwrap_or_else(|| {
+            let next = next_generation(&shards).max(next_generation(&others));
+            next.saturating_add(SKIPPED_GENERATIONS)
+        });
     let remaining = shards
         .iter()
         .filter(|it| it.pairing.generation < generation);

@@ -66,7 +66,9 @@ pub enum Wait {
 pub struct Refused(pub String);
 
 fn refuse<T>(report: &Report, why: &str) -> Result<T, Refused> {
-    Err(Refused(format!("shard {} {why}", report.shard)))
+    // The tools abbreviate IDs to this length.
+    let name = &report.shard.to_string()[..8];
+    Err(Refused(format!("shard {name} {why}")))
 }
 
 /// A shard that has a pairing.
@@ -125,7 +127,10 @@ const NEEDS_COPY: &str =
 
 /// Returns a generation that no switchover in progress can reach.
 fn next_generation(shards: &[Paired<'_>]) -> u64 {
-    let highest = shards.iter().map(|it| it.pairing.generation).max();
+    let highest = shards
+        .iter()
+        .map(|it| it.pairing.highest_generation())
+        .max();
     highest.map_or(1, |it| it.saturating_add(2))
 }
 

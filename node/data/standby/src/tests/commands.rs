@@ -77,8 +77,44 @@ fn a_promotion_fences_the_source_at_the_fork() {
     let mut sites = Sites::paired();
     let fork = sites.0[1][0].role().position();
     sites.run(1, plan::promote).unwrap();
-    assert_eq!(sites.0[0][0].role(), Role::Fenced { fork });
+    let by = sites.0[1][0].pairing.as_ref().unwrap().generation;
+    assert_eq!(sites.0[0][0].role(), Role::Fenced { fork, by });
     assert!(sites.run(0, plan::switchover).is_err());
+}
+
+#[test]
+fn a_promotion_supersedes_a_copy_that_the_lost_site_had_begun() {
+    for (steps, is_fenced) in (0..3).flat_map(|it| [(it, false), (it, true)]) {
+        let mut sites = Sites::paired();
+        if is_fenced {
+            sites.run(1, plan::promote).unwrap();
+        }
+        let kept = usize::from(!is_fenced);
+        sites.run_for(steps, kept, create(2, true)).unwrap();
+        sites.run(kept, |_, to| plan::promote(&[], to)).unwrap();
+        for (own, lost) in sites.0[kept].iter().zip(&sites.0[1 - kept]) {
+            let [own, lost] = [own, lost].map(|it| it.pairing.as_ref().unwrap());
+            assert_eq!(own.react(lost), None);
+            let action = lost.react(own).map(|it| it.action);
+            assert!(matches!(action, Some(Action::Fence { .. })), "{sites:#?}");
+        }
+    }
+}
+
+#[test]
+fn mirrored_entries_are_not_unshipped_if_both_sites_are_promoted() {
+    let mut sites = Sites::paired();
+    sites.run(1, plan::switchover).unwrap();
+    sites.run(0, |_, to| plan::promote(&[], to)).unwrap();
+    let Role::Source { since, .. } = sites.0[0][0].role() else {
+        panic!("{sites:#?}");
+    };
+    sites.run(1, plan::promote).unwrap();
+    let role = sites.0[0][0].role();
+    assert!(
+        matches!(role, Role::Fenced { fork, .. } if fork == Some(since)),
+        "{role:?}"
+    );
 }
 
 #[test]

@@ -44,20 +44,14 @@ pub fn run(options: &Options) -> Result<(), String> {
         for Order { shard, change, .. } in orders {
             let (name, role) = (short(*shard), driver.to.role(*shard));
             let line = match (&change.action, role) {
-                (Action::Reset { .. }, Some(Role::Fenced { fork })) if saved.insert(*shard) => {
-                    match unshipped::save(driver.to.shard(*shard)?, fork, Path::new(&dir)) {
-                        Ok(Some(path)) => format!(
-                            "Saved the unshipped writes of shard {name} to {}.",
-                            path.display()
-                        ),
-                        Ok(None) => format!("Shard {name} has no unshipped writes."),
-                        Err(error) => {
-                            return Err(format!(
-                                "cannot save the unshipped writes of shard {name} in '{dir}', so its \
+                (Action::Reset { .. }, Some(Role::Fenced { fork, .. })) if saved.insert(*shard) => {
+                    let saved = unshipped::save(driver.to.shard(*shard)?, fork, Path::new(&dir));
+                    saved.map_err(|error| {
+                        format!(
+                            "cannot save the unshipped writes of shard {name} in '{dir}', so its \
                              data was kept: {error}"
-                            ));
-                        }
-                    }
+                        )
+                    })?
                 }
                 (Action::Remove, _) => format!("Releasing shard {name}, whose peer was removed."),
                 _ => continue,

@@ -3,18 +3,21 @@
 use super::site::{Shard, short};
 use crate::common::age::now_ms;
 use crate::common::log_client::{LogClient, LogError};
+use crate::common::screen::counted;
 use crate::log::written_keys;
 use holdfast_engine::{KEYS_EFFECT, key_slot};
 use holdfast_feed::{Body, FeedError, Position, Read, Request, Start, Which};
-use holdfast_ids::SlotSet;
+use holdfast_ids::{ShardId, SlotRanges, SlotSet};
+use holdfast_planner::report::format_ranges;
 use holdfast_rdb::Checksum;
 use holdfast_replay::each_effect;
 use holdfast_resp::write;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
@@ -24,14 +27,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Saves the writes after `fork`, or else all data, to a synced file in `dir`. Returns its path, or
-/// `None` if there are no such writes.
-pub fn save(shard: &Shard, fork: Option<Position>, dir: &Path) -> Outcome<Option<PathBuf>> {
+/// Saves the writes after `fork`, or else all data, to a synced file in `dir`. Returns a
+/// description of the result for the operator.
+pub fn save(shard: &Shard, fork: Option<Position>, dir: &Path) -> Outcome<String> {
     let mut client = LogClient::connect(&shard.connect(&shard.nodes[0])?.2)?;
     let last = client.info()?.last.index;
     fs::create_dir_all(dir)?;
     let (mut file, mut extension) = (NamedTempFile::new_in(dir)?, "resp");
-    if !fork.map_or(Ok(false), |it| copy_log(&mut client, it, file.as_file()))? {
+    let writes = fork.map_or(Ok(None), |it| copy_log(&mut client, it, file.as_file()))?;
+    if writes.is_none() {
         (file, extension) = (NamedTempFile::new_in(dir)?, "rdb");
         copy_snapshot(&mut client, last, file.as_file())?;
     }
@@ -39,63 +43,108 @@ pub fn save(shard: &Shard, fork: Option<Position>, dir: &Path) -> Outcome<Option
     if !client.info()?.is_primary {
         return Err("its primary has changed".into());
     }
-    if file.as_file().metadata()?.len() == 0 {
-        return Ok(None);
+    let name = short(shard.id);
+    if writes.as_ref().is_some_and(|it| it.count == 0) {
+        return Ok(format!("Shard {name} has no unshipped writes."));
     }
-    let path = dir.join(format!(
-        "unshipped-{}-{}.{extension}",
-        short(shard.id),
-        now_ms()
-    ));
+    let path = dir.join(format!("unshipped-{name}-{}.{extension}", now_ms()));
     file.as_file().sync_all()?;
     file.persist_noclobber(&path)?;
     File::open(dir)?.sync_all()?;
-    Ok(Some(path))
+    let path = path.display();
+    let Some(Writes { count, moved, .. }) = writes else {
+        return Ok(format!(
+            "The log of shard {name} does not show which writes are unshipped. Saved ALL its data \
+             to {path}. Restore only selected keys from it, because the rest may be outdated."
+        ));
+    };
+    let count = counted(count, "unshipped command");
+    let mut text = format!("Saved {count} of shard {name} to {path}.");
+    for (peer, slots) in moved {
+        let (peer, slots) = (short(peer), format_ranges(slots.ranges()));
+        text += &format!(" Its writes to slots {slots} continue in the file of shard {peer}.");
+    }
+    Ok(text)
 }
 
-/// Returns `false` if the log does not continue from `position`.
-fn copy_log(client: &mut LogClient, mut position: Position, file: &File) -> Outcome<bool> {
-    let mut out = BufWriter::new(file);
+/// What a file of commands holds so far.
+#[derive(Default)]
+struct Writes {
+    count: u64,
+    db: Option<u16>,
+    /// The slots that were written, and have not moved since.
+    slots: SlotSet,
+    /// The written slots that have moved, by their next owner.
+    moved: BTreeMap<ShardId, SlotSet>,
+}
+
+/// Returns `None` if the log does not continue from `position`.
+fn copy_log(
+    client: &mut LogClient,
+    mut position: Position,
+    file: &File,
+) -> Outcome<Option<Writes>> {
+    let (mut out, mut writes) = (BufWriter::new(file), Writes::default());
     loop {
         let batch = match client.read(Read::new(Start::At(position))) {
             Err(LogError::Feed(FeedError::TooOld(_) | FeedError::OtherHistory(_))) => {
-                return Ok(false);
+                return Ok(None);
             }
             batch => batch?,
         };
         let mut hidden = batch.slots.hidden();
         for record in &batch.records {
             match &record.body {
-                Body::Effects(effects) => out.write_all(&visible_writes(effects, &hidden)?)?,
-                Body::Slots(change) => hidden = change.state.hidden(),
+                Body::Effects(effects) => out.write_all(&writes.add(effects, &hidden)?)?,
+                Body::Slots(change) => {
+                    hidden = change.state.hidden();
+                    if let Some(peer) = change.peer {
+                        writes.on_moved(&change.lost, peer);
+                    }
+                }
             }
         }
         if !batch.has_more {
             out.flush()?;
-            return Ok(true);
+            return Ok(Some(writes));
         }
         position = batch.next;
     }
 }
 
-/// Returns a record's commands without the imports of slot moves, which repeat older writes.
-fn visible_writes(effects: &[u8], hidden: &SlotSet) -> Outcome<Vec<u8>> {
-    let (mut out, mut db, mut has_writes) = (Vec::new(), None, false);
-    each_effect(effects, |effect| {
-        if !effect.is(KEYS_EFFECT)
-            && written_keys(effect)
-                .first()
-                .is_none_or(|key| !hidden.contains(key_slot(key)))
-        {
-            if db.replace(effect.db) != Some(effect.db) {
-                write::command(&mut out, &["SELECT", effect.db.to_string().as_str()]);
+impl Writes {
+    /// Returns a record's commands without the imports of slot moves, which repeat older writes.
+    fn add(&mut self, effects: &[u8], hidden: &SlotSet) -> Outcome<Vec<u8>> {
+        let (mut out, mut db, before) = (Vec::new(), self.db, self.count);
+        each_effect(effects, |effect| {
+            let slot = written_keys(effect).first().map(|key| key_slot(key));
+            if !effect.is(KEYS_EFFECT) && slot.is_none_or(|it| !hidden.contains(it)) {
+                if db.replace(effect.db) != Some(effect.db) {
+                    write::command(&mut out, &["SELECT", effect.db.to_string().as_str()]);
+                }
+                out.extend_from_slice(effect.bytes);
+                self.count += u64::from(!effect.is("multi") && !effect.is("exec"));
+                if let Some(slot) = slot {
+                    self.slots.insert(slot);
+                }
             }
-            out.extend_from_slice(effect.bytes);
-            has_writes |= !effect.is("multi") && !effect.is("exec");
+            Ok(())
+        })?;
+        if self.count == before {
+            return Ok(Vec::new());
         }
-        Ok(())
-    })?;
-    Ok(if has_writes { out } else { Vec::new() })
+        self.db = db;
+        Ok(out)
+    }
+
+    fn on_moved(&mut self, lost: &SlotRanges, peer: ShardId) {
+        for slot in lost.iter() {
+            if self.slots.contains(slot) {
+                self.slots.remove(slot);
+                self.moved.entry(peer).or_default().insert(slot);
+            }
+        }
+    }
 }
 
 fn copy_snapshot(client: &mut LogClient, index: u64, mut file: &File) -> Outcome<()> {
@@ -143,19 +192,25 @@ mod tests {
 
     #[test]
     fn imports_are_omitted_and_databases_are_kept() {
-        let mut hidden = SlotSet::new();
+        let (mut hidden, mut writes) = (SlotSet::new(), Writes::default());
         hidden.insert(key_slot(b"h"));
         for (effects, expected) in [
             ("MULTI;SET h 1;EXEC;LOADKEYS chunk", ""),
-            (
-                "DEL a;SELECT 2;SET h 1;DEL b",
-                "SELECT 0;DEL a;SELECT 2;DEL b",
-            ),
+            ("DEL a", "SELECT 0;DEL a"),
+            ("DEL a;SELECT 2;SET h 1;DEL b", "DEL a;SELECT 2;DEL b"),
+            ("DEL a", "SELECT 0;DEL a"),
         ] {
-            assert_eq!(
-                visible_writes(&resp(effects), &hidden).unwrap(),
-                resp(expected)
-            );
+            assert_eq!(writes.add(&resp(effects), &hidden).unwrap(), resp(expected));
         }
+        assert_eq!(writes.count, 4);
+    }
+
+    #[test]
+    fn only_written_slots_are_reported_as_moved() {
+        let (mut writes, peer) = (Writes::default(), ShardId([1; 20]));
+        writes.on_moved(&SlotRanges::single(key_slot(b"b")), peer);
+        writes.add(&resp("DEL a;DEL b"), &SlotSet::new()).unwrap();
+        writes.on_moved(&SlotRanges::new(&[(10_000, 16_383)]).unwrap(), peer);
+        assert_eq!(Vec::from_iter(writes.moved[&peer].iter()), [key_slot(b"a")]);
     }
 }
