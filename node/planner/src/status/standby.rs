@@ -58,10 +58,6 @@ fn explain(problem: &str) -> (&'static str, &'static str) {
             "has no TLS connection with the other site",
             "Each site must trust the other's certificates. The primaries' logs have the error.",
         ),
-        "rejected" => (
-            "is not accepted by the other site",
-            "If that site has left the relationship: holdfast standby remove --node HOST:PORT",
-        ),
         "full" => (
             "has a stalled standby link, because the standby is full",
             "Give the standby more memory or disk space, or raise its maxmemory.",
@@ -81,14 +77,18 @@ fn explain(problem: &str) -> (&'static str, &'static str) {
     }
 }
 
+/// Returns an address of this site for the remedies, which is the same for all shards.
+fn own_address<'a>(view: &'a View<'_>) -> &'a str {
+    let primary = view.shards.iter().find_map(|it| it.primary.as_ref());
+    primary.map_or("HOST:PORT", |it| view.cluster.name(it))
+}
+
 /// Returns the command that pairs the sites.
 fn create_command(view: &View<'_>, link: &StandbyLink) -> String {
     // One command covers all shards, so they all name the same addresses.
     let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
     let other = links.find_map(|it| it.other_site.as_deref());
-    let primary = view.shards.iter().find_map(|it| it.primary.as_ref());
-    let own = primary.map_or("HOST:PORT", |it| view.cluster.name(it));
-    let other = other.unwrap_or("HOST:PORT");
+    let (own, other) = (own_address(view), other.unwrap_or("HOST:PORT"));
     let (from, to) = match &*link.role {
         "source" | "demoted" => (own, other),
         _ => (other, own),
@@ -117,7 +117,11 @@ fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     shard.primary.as_ref()?;
     let about = |text: &str| format!("{} {text}", view.subject(shard));
     let warn = |kind, text: &str, remedy: &str| Some(Warning.problem(kind, about(text), remedy));
-    let switch = "If no switchover is running, end it at either site: holdfast standby switchover --to HOST:PORT";
+    let own = own_address(view);
+    let switch = format!(
+        "If no switchover is running, end it at either site. To make this one the source: \
+         holdfast standby switchover --to {own}"
+    );
     let check = "If this lasts, check the other site, and the network between the sites.";
     let mut links = view.shards.iter().filter_map(|it| it.log.standby.as_ref());
     let Some(link) = &shard.log.standby else {
@@ -166,8 +170,15 @@ fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
         ),
         (_, Some(problem), _) if problem == "gap" => warn(
             "standby_link",
-            "cannot continue its standby link without a new copy",
+            "needs a new copy for its standby, because the source lacks the log that comes next",
             &format!("The standby keeps its data until then: {create} --replace"),
+        ),
+        (_, Some(problem), _) if problem == "rejected" => warn(
+            "standby_link",
+            "is not accepted by the other site",
+            &format!(
+                "If that site has left the relationship: holdfast standby remove --node {own}"
+            ),
         ),
         (_, Some(problem), _) => {
             let (text, remedy) = explain(problem);

@@ -109,3 +109,23 @@ fn an_unfinished_switchover_is_an_outage() {
     );
     assert_eq!(status.standby.unwrap().role, "mixed");
 }
+
+#[test]
+fn remedies_name_an_address_of_the_site() {
+    let rejected = paired("source", |it| it.problem = Some("rejected".into()));
+    let demoted = paired("demoted", |_| ());
+    for (status, command) in [
+        (check(rejected, AtRisk, "standby_link"), "remove --node"),
+        (
+            check(demoted, NotServing, "standby_switching"),
+            "switchover --to",
+        ),
+    ] {
+        let own = status.shards[0].primary.as_ref().unwrap();
+        assert!(
+            status.problems[0]
+                .remedy
+                .ends_with(&format!("{command} {own}"))
+        );
+    }
+}

@@ -109,9 +109,10 @@ fn switchover(options: &Options, to: Site, pairing: &Pairing) -> Result<(), Stri
     }
     let mut driver = options.driver(from, to);
     if step != Step::Done {
-        driver
-            .screen
-            .line(&format!("Writes will pause, and move from {old} to {new}."));
+        driver.screen.line(&match is_beginning {
+            true => format!("Writes will pause, and move from {old} to {new}."),
+            false => format!("A switchover is unfinished. It will end with {new} as the source."),
+        });
         options.confirm(&mut driver.screen)?;
         switch(&mut driver)?;
     } else if !revoke(&mut driver, pairing.generation)? {
@@ -184,10 +185,11 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
             }
         }
         driver.screen.line(&match &other {
-            Ok(it) => format!(
+            Ok(it) if plan::switchover(&known, &driver.to.reports).is_ok() => format!(
                 "Warning: {} is running. 'holdfast standby switchover' loses nothing.",
                 it.name
             ),
+            Ok(it) => format!("Warning: {} is running.", it.name),
             Err(error) => format!("The other site is unavailable: {error}"),
         });
         driver.screen.line(&format!(
@@ -203,6 +205,8 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
         driver.run(plan, |_, _| Ok(()))?;
     }
     driver.screen.line(&format!("{name} is the source."));
+    let seed = pairing.terms.seeds.first().cloned();
+    let former = other.as_ref().ok().map(|it| it.name.clone()).or(seed);
     let has_yielded = other.is_ok_and(|other| {
         (driver.from, driver.timeout) = (other, ELECTION_TIME);
         driver.run(plan::promote, |_, _| Ok(())).is_ok()
@@ -211,7 +215,10 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
         driver.screen.line("Keep clients away from the other site, which may accept writes until it reaches this one.");
     }
     if !has_yielded || plan::cancel(&driver.from.reports, &driver.to.reports) != Ok(Step::Done) {
-        driver.screen.line(&format!("To make the other site the standby: holdfast standby create --from {name} --to HOST:PORT"));
+        let former = former.as_deref().unwrap_or("HOST:PORT");
+        driver.screen.line(&format!(
+            "To make the other site the standby: holdfast standby create --from {name} --to {former}"
+        ));
     }
     Ok(())
 }
