@@ -91,6 +91,14 @@ class Release:
         self.helm("upgrade", "--install", "--wait", "--timeout=10m", *args, *flags)
         self.values |= changes
 
+    def run_job(self, template, values):
+        """Creates the Job of one template, waits until it succeeds, and returns its name."""
+        args = [f"--show-only=templates/{template}.yaml", *self.helm_args(values)]
+        manifest = self.helm("template", *args)
+        job = self.kubectl("create", "--filename=-", "--output=name", stdin=manifest).strip()
+        self.kubectl("wait", job, "--for=condition=Complete", "--timeout=2m")
+        return job
+
     def revision(self):
         return str(json.loads(self.helm("status", self.name, "--output=json"))["version"])
 

@@ -163,16 +163,36 @@ def backup(release):
         "restore.before": re.findall(r"--before (\S+)", found),
         "restore.extraArgs": ["--match=precious"],
     }
-    args = ["--show-only=templates/restore.yaml", *release.helm_args(values)]
-    manifest = release.helm("template", *args)
-    job = release.kubectl("create", "--filename=-", "--output=name", stdin=manifest).strip()
-    release.kubectl("wait", job, "--for=condition=Complete", "--timeout=2m")
+    job = release.run_job("restore", values)
     check(release.cli(pod, "-c", "get", "precious") == "kept", "the key was not restored")
     release.upgrade({"backup.enabled": False})
     archiver = f"{release.selector},app.kubernetes.io/component=backup"
     wait("the archiver to stop", lambda: not release.namespace.get("pods", archiver)["items"])
     release.kubectl("exec", pod, "--", "holdfast", "backup", "unregister", "--from=127.0.0.1:6379")
     release.kubectl("delete", job, f"pvc/{claim}")
+
+
+def standby(release):
+    """Create a standby with the chart's Job, replace its primary's pod, and switch over and back."""
+    other = Release(release.namespace, f"far-{release.name}", release.mode, release.options)
+    other.upgrade({"auth.password": release.password()})
+    other.wait_healthy()
+    job = other.run_job("standby", {"standby.source": f"{release.name}:6379"})
+    other.delete(other.primary())
+
+    def holdfast(*args):
+        release.kubectl("exec", release.first_shard()[0], "--", "holdfast", "standby", *args)
+
+    for source, mirror in ((other, release), (release, other)):
+        mirror.wait_healthy()
+        source.wait_healthy()
+        holdfast("switchover", "--yes", f"--to={source.name}:6379")
+        for site, expected in ((source, "OK"), (mirror, "READONLY")):
+            reply = site.cli(site.primary(), "-c", "set", "site", site.name)
+            check(reply.startswith(expected), f"{site.name} replied {reply}")
+    holdfast("remove", "--yes", f"--node={release.name}:6379")
+    release.kubectl("delete", job)
+    other.uninstall()
 
 
 def drain(release):
@@ -203,7 +223,8 @@ def power_cut(release):
         run("sh", "-c", release.options.power_on.replace("{node}", shlex.quote(node)))
 
 
-DEFAULT = [failover, upgrade, volumes, scale, rollback, password, delete_all, reused_ips, backup]
+DEFAULT = [failover, upgrade, volumes, scale, rollback, password, delete_all, reused_ips]
+DEFAULT += [backup, standby]
 SCENARIOS = {it.__name__.replace("_", "-"): it for it in [*DEFAULT, drain, power_cut]}
 
 
