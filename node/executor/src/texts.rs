@@ -100,6 +100,8 @@ pub(crate) const MASTER_DOWN: &str =
 
 pub(crate) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 pub(crate) const STANDBY_READ_ONLY: &str = "READONLY You can't write against a standby.";
+pub(crate) const FENCED_READ_ONLY: &str =
+    "READONLY This site is fenced and outdated. See 'holdfast status'.";
 pub(crate) const STANDBY_LOADING: &str = "LOADING This standby has not finished its initial copy";
 pub(crate) const NOT_FOR_LINK: &str = "NOPERM A standby link may not send this command";
 

@@ -2,7 +2,7 @@
 
 use super::Core;
 use crate::connection::ConnId;
-use holdfast_standby::Pairing;
+use holdfast_standby::{Pairing, Role};
 
 impl Core {
     /// Returns the committed pairing.
@@ -16,9 +16,9 @@ impl Core {
         self.shard.leadership.is_standby()
     }
 
-    /// Returns a bit in which a paired shard differs from its peer.
-    pub(crate) fn cursor_site(&self) -> Option<bool> {
-        Some(self.pairing()?.peer < self.shard.journal.slots()?.shard())
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.pairing()
+            .is_some_and(|it| matches!(it.role, Role::Fenced { .. }))
     }
 
     /// Returns whether the shard is a mirror without a complete copy.

@@ -18,7 +18,8 @@ use crate::replication::replica::Upstream;
 use crate::scripts::Scripts;
 use crate::table::{Entry, Run, Special};
 use crate::texts::{
-    LOADING, MASTER_DOWN, READ_ONLY, STANDBY_LOADING, STANDBY_READ_ONLY, TOO_LARGE, TOO_LARGE_YET,
+    FENCED_READ_ONLY, LOADING, MASTER_DOWN, READ_ONLY, STANDBY_LOADING, STANDBY_READ_ONLY,
+    TOO_LARGE, TOO_LARGE_YET,
 };
 use crate::{forwarding, health, transactions};
 use holdfast_engine::{EngineConfig, Flags, Group, Key, Mode, key_slot};
@@ -127,7 +128,10 @@ impl Executor {
     fn refuses_as_standby(&self, wanted: &Wanted) -> Option<&'static str> {
         let core = &self.core;
         if wanted.write {
-            return Some(STANDBY_READ_ONLY);
+            return Some(match core.is_fenced() {
+                true => FENCED_READ_ONLY,
+                false => STANDBY_READ_ONLY,
+            });
         }
         if wanted.data && core.is_standby_incomplete() {
             return Some(STANDBY_LOADING);

@@ -323,6 +323,9 @@ fn reports_give_the_lag_and_fence_a_former_source() {
             fork,
         },
     );
-    assert_eq!(site.run("SET k v\n"), READ_ONLY);
+    assert_eq!(
+        site.run("SET k v\n"),
+        "-READONLY This site is fenced and outdated. See 'holdfast status'.\n"
+    );
     assert_eq!(site.report().lag_ms, None);
 }
