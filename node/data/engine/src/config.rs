@@ -18,8 +18,8 @@ pub struct EngineConfig {
     pub hash_seed: [u64; 2],
     /// Whether `SCAN` cursors are also valid on other nodes with the same `hash_seed`.
     pub shares_cursors: bool,
-    /// Tells the cursors of a source from those of its standby. `None` if the shard is not paired.
-    pub cursor_site: Option<bool>,
+    /// Identifies the shard in scan cursors, if its keys can move to another one.
+    pub cursor_tag: Option<u16>,
     /// Whether expensive commands add their results to their effects, which makes the effects
     /// cheaper to apply.
     pub logs_results: bool,
@@ -146,7 +146,7 @@ impl Default for EngineConfig {
             databases: 16,
             hash_seed: [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344],
             shares_cursors: false,
-            cursor_site: None,
+            cursor_tag: None,
             logs_results: false,
             is_tiered: false,
             bulk_bytes_max: 512 * 1024 * 1024,

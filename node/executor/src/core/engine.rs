@@ -12,6 +12,7 @@ use holdfast_engine::{
 };
 use holdfast_rdb::{DumpCodec, RdbVersion};
 use holdfast_resp::Proto;
+use holdfast_shard::entry::Level;
 
 /// Builds the codec for `DUMP` and `RESTORE` payloads.
 pub fn dump_codec(config: &Config, limits: TypeLimits) -> LoggedCodec {
@@ -82,10 +83,19 @@ impl Core {
         let present = self.engine.config();
         EngineConfig {
             shares_cursors: present.shares_cursors,
-            cursor_site: self.cursor_site(),
+            cursor_tag: self.cursor_tag(),
             collate: self.host.collation(),
             ..engine_config(&self.config, &self.settings, present.hash_seed)
         }
+    }
+
+    /// Returns the engine's [`cursor_tag`](EngineConfig::cursor_tag). Members of release 1.0 would
+    /// misread a tagged cursor, so there is none until the upgrade is finalized.
+    pub(crate) fn cursor_tag(&self) -> Option<u16> {
+        let replica = self.shard.journal.quorum()?.replica();
+        let can_move = self.settings.mode.is_cluster() || replica.pairing().is_some();
+        let [low, high, ..] = replica.slots().shard().0;
+        (can_move && replica.level() >= Level::STANDBY).then_some(u16::from_le_bytes([low, high]))
     }
 
     /// Rebuilds the engine's payload codec from the current configuration.

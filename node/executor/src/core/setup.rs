@@ -11,7 +11,7 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
         databases: settings.databases,
         hash_seed,
         shares_cursors: !c.get("hash-seed").is_empty(),
-        cursor_site: None,
+        cursor_tag: None,
         is_tiered: c.yes("ext-storage-enabled"),
         logs_results: settings.mode.is_durable(),
         bulk_bytes_max: settings.bulk_bytes_max,

@@ -106,12 +106,11 @@ impl<'a> ScanOptions<'a> {
 }
 
 fn scan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    // In a cluster, the proxy names the shard in the cursor, which also tells the sites apart.
-    let site = engine
-        .config()
-        .cursor_site
-        .filter(|_| !engine.config().cluster);
-    let cursor = ScanCursor::parse(call, 1, site)?;
+    let cursor = match engine.config().cluster {
+        // Clients scan each node separately, and a proxy adds a tag of its own.
+        true => ScanCursor::parse_untagged(call, 1)?,
+        false => ScanCursor::parse(call, 1, engine.config().cursor_tag)?,
+    };
     let options = ScanOptions::parse(engine, call, false)?;
     let only = options.pattern_slot().filter(|_| engine.config().cluster);
     let slots = only.map_or(0..=SLOTS - 1, |slot| slot..=slot);

@@ -627,7 +627,7 @@ fn hrandfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn hscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_site)?;
+    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_tag)?;
     let Some(hash) = engine.read::<HashValue>(call, call.arg(1))? else {
         args::reply_empty_scan(call);
         return DONE;

@@ -524,7 +524,7 @@ fn sunioncard(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn sscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_site)?;
+    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_tag)?;
     let Some(set) = engine.read::<SetValue>(call, call.arg(1))? else {
         args::reply_empty_scan(call);
         return DONE;

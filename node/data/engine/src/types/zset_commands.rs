@@ -617,7 +617,7 @@ fn zrandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn zscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_site)?;
+    let cursor = ScanCursor::parse(call, 2, engine.config().cursor_tag)?;
     let Some(zset) = engine.read::<ZsetValue>(call, call.arg(1))? else {
         args::reply_empty_scan(call);
         return DONE;

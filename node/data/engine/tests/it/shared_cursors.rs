@@ -100,3 +100,41 @@ fn collection_scan_continues_on_another_node() {
         }
     }
 }
+
+#[test]
+fn a_scan_restarts_on_another_shard() {
+    for (add, name) in [
+        ("SET {} v", "SCAN"),
+        ("SADD k {}", "SSCAN k"),
+        ("HSET k {} v", "HSCAN k"),
+        ("ZADD k 1 {}", "ZSCAN k"),
+    ] {
+        let mut nodes = [None, Some(0), Some(1)].map(|cursor_tag| {
+            let mut node = Node::with(EngineConfig {
+                cursor_tag,
+                ..EngineConfig::default()
+            });
+            for n in 0..3_000 {
+                node.run(&add.replace("{}", &format!("m{n}")));
+            }
+            node
+        });
+        let mut page = |node: usize, cursor: &str| {
+            let line = format!("{name} {cursor}");
+            let raw = nodes[node].raw(&Vec::from_iter(line.split(' ').map(str::as_bytes)));
+            let text = String::from_utf8(raw).expect("text");
+            let mut lines = text.lines().skip(2).map(String::from);
+            (lines.next().expect("a cursor"), Vec::from_iter(lines))
+        };
+        let untagged = page(0, "0");
+        let second = page(0, &untagged.0).1;
+        for from in 0..3 {
+            let (cursor, first) = page(from, "0");
+            assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
+            for to in 0..3 {
+                let expected = if from == to { &second } else { &first };
+                assert_eq!(&page(to, &cursor).1, expected, "{name}: {from} to {to}");
+            }
+        }
+    }
+}
