@@ -71,7 +71,6 @@ pub fn save(shard: &Shard, fork: Option<Position>, dir: &Path) -> Outcome<String
 #[derive(Default)]
 struct Writes {
     count: u64,
-    db: Option<u16>,
     /// The slots that were written, and have not moved since.
     slots: SlotSet,
     /// The written slots that have moved, by their next owner.
@@ -115,7 +114,7 @@ fn copy_log(
 impl Writes {
     /// Returns a record's commands without the imports of slot moves, which repeat older writes.
     fn add(&mut self, effects: &[u8], hidden: &SlotSet) -> Outcome<Vec<u8>> {
-        let (mut out, mut db, before) = (Vec::new(), self.db, self.count);
+        let (mut out, mut db, before) = (Vec::new(), None, self.count);
         each_effect(effects, |effect| {
             let slot = written_keys(effect).first().map(|key| key_slot(key));
             if !effect.is(KEYS_EFFECT) && slot.is_none_or(|it| !hidden.contains(it)) {
@@ -123,6 +122,8 @@ impl Writes {
                     write::command(&mut out, &["SELECT", effect.db.to_string().as_str()]);
                 }
                 out.extend_from_slice(effect.bytes);
+                // A transaction that fails or is edited out takes its `SELECT` with it.
+                db.take_if(|_| effect.is("exec"));
                 self.count += u64::from(!effect.is("multi") && !effect.is("exec"));
                 if let Some(slot) = slot {
                     self.slots.insert(slot);
@@ -130,11 +131,7 @@ impl Writes {
             }
             Ok(())
         })?;
-        if self.count == before {
-            return Ok(Vec::new());
-        }
-        self.db = db;
-        Ok(out)
+        Ok(if self.count > before { out } else { Vec::new() })
     }
 
     fn on_moved(&mut self, lost: &SlotRanges, peer: ShardId) {
@@ -196,9 +193,14 @@ mod tests {
         hidden.insert(key_slot(b"h"));
         for (effects, expected) in [
             ("MULTI;SET h 1;EXEC;LOADKEYS chunk", ""),
-            ("DEL a", "SELECT 0;DEL a"),
-            ("DEL a;SELECT 2;SET h 1;DEL b", "DEL a;SELECT 2;DEL b"),
-            ("DEL a", "SELECT 0;DEL a"),
+            (
+                "DEL a;SELECT 2;SET h 1;DEL b",
+                "SELECT 0;DEL a;SELECT 2;DEL b",
+            ),
+            (
+                "MULTI;SELECT 2;DEL a;EXEC;DEL b",
+                "SELECT 0;MULTI;SELECT 2;DEL a;EXEC;SELECT 2;DEL b",
+            ),
         ] {
             assert_eq!(writes.add(&resp(effects), &hidden).unwrap(), resp(expected));
         }
