@@ -173,6 +173,11 @@ fn link_problem(view: &View<'_>, shard: &Shard) -> Option<Problem> {
             "needs a new copy for its standby, because the source lacks the log that comes next",
             &format!("The standby keeps its data until then: {create} --replace"),
         ),
+        (_, Some(problem), _) if problem == "rejected" && shard.slots.is_empty() => warn(
+            "standby_link",
+            "is not accepted by the other site",
+            &format!("If its peer was removed, release it: {create}"),
+        ),
         (_, Some(problem), _) if problem == "rejected" => warn(
             "standby_link",
             "is not accepted by the other site",

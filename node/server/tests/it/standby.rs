@@ -130,11 +130,14 @@ fn returning_source_is_fenced_and_its_unshipped_writes_are_saved() {
     fail(&format!("promote --to {to}"), "has all writes up to");
     assert_read_only(&mut west);
     succeed(&format!("promote --to {to}"));
+    let output = succeed(&format!("promote --to {to}"));
+    assert!(output.contains("nothing was changed"), "{output}");
     primary(&mut west).ok("SET later 1");
 
     east.start(old);
     east.wait("the fence", |site| !pairing(site).role.is_source());
-    assert_read_only(&mut east);
+    let error = primary(&mut east).error("SET stray 1");
+    assert!(error.starts_with("READONLY This site is fenced"), "{error}");
     let dir = east.dir().join("lost");
     let rejoin = format!(
         "create --from {to} --to {from} --save-dir {}",

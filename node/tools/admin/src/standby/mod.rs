@@ -176,6 +176,13 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
     let step = plan::promote(&known, &to.reports).map_err(|it| it.0)?;
     let name = to.name.clone();
     let mut driver = options.driver(Site::default(), to);
+    if step == Step::Done && other.is_err() {
+        driver.screen.line(&format!(
+            "Warning: {name} already accepts writes, so nothing was changed. If the other site was \
+             promoted meanwhile, it will fence this one when it returns. To prevent that, run \
+             'holdfast standby remove --node {name}'."
+        ));
+    }
     if step != Step::Done {
         for shard in &driver.to.shards {
             if let Some(role) = driver.to.role(shard.id) {
