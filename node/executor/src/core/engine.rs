@@ -5,6 +5,7 @@ use super::Core;
 use super::files::Databases;
 use super::setup::engine_config;
 use holdfast_config::Config;
+use holdfast_engine::compare::member_order;
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{
     BadPayload, Call, Engine, EngineConfig, KeyInfo, LoadBatch, Mode, Outcome, Value, ValueCodec,
@@ -89,13 +90,27 @@ impl Core {
         }
     }
 
-    /// Returns the engine's [`cursor_tag`](EngineConfig::cursor_tag). Members of release 1.0 would
-    /// misread a tagged cursor, so there is none until the upgrade is finalized.
-    pub(crate) fn cursor_tag(&self) -> Option<u16> {
-        let replica = self.shard.journal.quorum()?.replica();
-        let can_move = self.settings.mode.is_cluster() || replica.pairing().is_some();
-        let [low, high, ..] = replica.slots().shard().0;
-        (can_move && replica.level() >= Level::STANDBY).then_some(u16::from_le_bytes([low, high]))
+    /// Returns whether keys can move to another shard. Members of release 1.0 would misread a tagged
+    /// cursor, so there is none until the upgrade is finalized.
+    fn needs_cursor_tag(&self) -> bool {
+        let replica = self.shard.journal.quorum().map(|it| it.replica());
+        replica.is_some_and(|it| {
+            it.level() >= Level::STANDBY
+                && (self.settings.mode.is_cluster() || it.pairing().is_some())
+        })
+    }
+
+    /// The tag derives from the hash seeds, not from the shard's ID: a process that has served
+    /// another shard keeps that shard's order of elements.
+    fn cursor_tag(&self) -> Option<u16> {
+        self.needs_cursor_tag().then(|| member_order() as u16)
+    }
+
+    /// Must be called after entries were applied.
+    pub(crate) fn update_cursor_tag(&mut self) {
+        if self.needs_cursor_tag() != self.engine.config().cursor_tag.is_some() {
+            self.engine.config_mut().cursor_tag = self.cursor_tag();
+        }
     }
 
     /// Rebuilds the engine's payload codec from the current configuration.

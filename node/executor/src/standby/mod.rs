@@ -90,7 +90,7 @@ pub(crate) fn update_role(ex: &mut Executor) {
     let shard = &mut ex.core.shard;
     let is_passive = (shard.journal.quorum()).is_some_and(|it| it.replica().is_passive());
     shard.leadership.set_standby(is_passive && !keeps_writing);
-    ex.core.engine.config_mut().cursor_tag = ex.core.cursor_tag();
+    ex.core.update_cursor_tag();
     let (standby, pairing) = (&mut ex.standby, ex.core.pairing());
     let role = pairing.map(|it| it.role);
     if role != standby.role {
