@@ -4,6 +4,8 @@ use crate::harness::client::words;
 use crate::harness::cluster::{TIME_LIMIT, free_port, wait_until};
 use crate::harness::{Client, Cluster, Load};
 use crate::maintenance::Balancer;
+use crate::proxy::{Proxy, check};
+use crate::proxy_logins::set_user;
 use crate::tools;
 use holdfast_feed::{Batch, Start};
 use holdfast_ids::SlotRanges;
@@ -382,6 +384,38 @@ fn a_scan_misses_nothing_across_switchovers() {
             assert_eq!(found.len(), COUNT, "{command}");
         }
     }
+}
+
+#[test]
+fn logins_at_a_restricted_proxy_outlast_a_new_key_and_a_switchover() {
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    set_user(&mut east, "px own", "+holdfast|nodes");
+    set_user(&mut east, "ann pw", "~* +@all");
+    succeed(&format!("create --from {from} --to {to}"));
+    let sites = format!("127.0.0.1:{from} --standby 127.0.0.1:{to}");
+    let proxy = Proxy::spawn(&format!("{sites} --user px"), "own");
+    proxy.wait_for("/metrics", "holdfast_proxy_all_slots_served 1");
+    let mut ann = proxy.client();
+    check(&mut ann, &[("AUTH ann pw", "OK"), ("INCR n", "1")]);
+
+    for site in [&mut east, &mut west] {
+        let mut terms = pairing(site).terms;
+        (terms.key.id, terms.key.secret) = (!terms.key.id, [7; 32]);
+        let change = Box::new(pairing(site).change(Action::Update { terms }));
+        let args = Request::Change(change).to_args();
+        let args = Vec::from_iter(args.iter().map(Vec::as_slice));
+        site.wait("the new key", |site| {
+            primary(site).try_call(&args).expect("a reply").is_ok()
+        });
+    }
+    check(&mut ann, &[("INCR n", "2")]);
+    // The standby's new link must verify the login by its voucher alone.
+    let node = west.primary();
+    west.kill(node);
+    west.start(node);
+    west.primary();
+    succeed(&format!("switchover --to {to}"));
+    check(&mut ann, &[("INCR n", "3")]);
 }
 
 #[test]

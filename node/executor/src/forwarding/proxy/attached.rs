@@ -90,6 +90,8 @@ pub(crate) struct Proxies {
     links: BTreeMap<LinkId, Attached>,
     lead: Option<Lead>,
     role: Option<SiteRole>,
+    /// The ID of the pairing's key, from which the vouchers for the other site derive.
+    key_id: Option<u64>,
     users_version: u64,
     /// The version of the users against which the proxies' logins were last checked.
     pub(super) reviewed_version: u64,
@@ -152,7 +154,12 @@ impl Proxies {
         let current = core.shard.leadership.term().zip(slots);
         let role = current.and_then(|_| SiteRole::of(core));
         let has_same_role = std::mem::replace(&mut self.role, role) == role;
-        if has_same_role && current == self.lead.as_ref().map(|it| (it.term, &it.slots)) {
+        let key_id = role.and(core.pairing()).map(|it| it.terms.key.id);
+        let has_same_key = std::mem::replace(&mut self.key_id, key_id) == key_id;
+        if has_same_role
+            && has_same_key
+            && current == self.lead.as_ref().map(|it| (it.term, &it.slots))
+        {
             return false;
         }
         self.lead = current.map(|(term, slots)| Lead {
