@@ -97,14 +97,12 @@ fn await_settings(step: Step, from: &[Report], to: &[Report]) -> Step {
 
 /// Returns the link addresses of the named node and of the data nodes.
 fn seeds(site: &Site, is_tls: bool) -> Vec<String> {
-    let nodes = BTreeSet::from_iter(site.shards.iter().flat_map(|it| site.running(it)));
-    let others = nodes.into_iter().filter(|it| **it != site.name);
-    [&site.name]
-        .into_iter()
-        .chain(others)
-        .take(ADDRESSES_MAX)
-        .map(|it| site.link_address(it, is_tls))
-        .collect()
+    let named = site.link_address(&site.name, is_tls);
+    let nodes = site.shards.iter().flat_map(|it| site.running(it));
+    let mut others = BTreeSet::from_iter(nodes.map(|it| site.link_address(it, is_tls)));
+    others.remove(&named);
+    let all = [named].into_iter().chain(others);
+    all.take(ADDRESSES_MAX).collect()
 }
 
 /// Checks the pairs that `orders` set up, and asks the operator. Returns `false` if they name none.

@@ -224,7 +224,8 @@ fn promote(options: &Options, to: Site, pairing: &Pairing) -> Result<(), String>
     if !has_yielded || plan::cancel(&driver.from.reports, &driver.to.reports) != Ok(Step::Done) {
         let former = former.as_deref().unwrap_or("HOST:PORT");
         driver.screen.line(&format!(
-            "To make the other site the standby: holdfast standby create --from {name} --to {former}"
+            "To make the other site the standby: holdfast standby create \
+             --from {name} --to {former} --save-dir unshipped"
         ));
     }
     Ok(())
