@@ -1,5 +1,6 @@
 //! A durable server and its standby, which reach each other through delaying relays.
 
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
@@ -20,6 +21,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
 /// How much `transfer` writes before it waits for the replies.
 const PIPELINE_BYTES: u64 = 8_000_000;
 
+/// The p99 of one round varies by more than the effect of a standby.
+const LATENCY_ROUNDS: u64 = 11;
+
 struct Site {
     cluster: Cluster,
     /// The primary's own port, which has no delay.
@@ -29,9 +33,25 @@ struct Site {
 }
 
 impl Site {
-    /// Starts a durable server whose nodes announce relays as their client ports.
     fn start() -> Site {
-        let mut cluster = new_cluster();
+        Site::start_in(new_cluster())
+    }
+
+    /// Starts a site that leaves the disk and the cores to the others, as if it had its own machines.
+    fn start_apart() -> Site {
+        let site = Site::start_in(Cluster::in_dir(Path::new("/dev/shm")));
+        for node in site.cluster.nodes() {
+            let status = Command::new("chrt")
+                .args(["--idle", "--all-tasks", "--pid", "0"])
+                .arg(site.cluster.pid(node).to_string())
+                .status();
+            assert!(status.expect("chrt is installed").success());
+        }
+        site
+    }
+
+    /// Starts a durable server whose nodes announce relays as their client ports.
+    fn start_in(mut cluster: Cluster) -> Site {
         let nodes = cluster.plan_durable_server();
         let relays = nodes.map(|node| relay::delayed(cluster.port(node), ROUND_TRIP));
         let list =
@@ -78,9 +98,9 @@ fn create([from, to]: &[&str; 2]) {
     run_tool(&["create", "--from", from, "--to", to]);
 }
 
-/// Returns a source and its standby.
-fn start_pair() -> [Site; 2] {
-    let sites = [Site::start(), Site::start()];
+/// Starts a source for `standby`, and returns both.
+fn start_pair(standby: Site) -> [Site; 2] {
+    let sites = [Site::start(), standby];
     create(&addresses(&sites));
     catch_up(&sites);
     sites
@@ -110,7 +130,7 @@ fn case() -> String {
 pub fn lag(report: &mut Report) {
     let method = "The age of the newest write that the standby returns, at a round trip of 70 ms.";
     report.table("Standby lag", method, &["Holdfast"]);
-    let ([source, standby], begin) = (start_pair(), Instant::now());
+    let ([source, standby], begin) = (start_pair(Site::start()), Instant::now());
     let stamp = |out: &mut Vec<u8>, _| {
         let now = begin.elapsed().as_micros().to_string();
         encode(out, &[b"SET", b"time", now.as_bytes()]);
@@ -184,21 +204,27 @@ pub fn transfer(report: &mut Report) {
 }
 
 pub fn latency(report: &mut Report) {
-    let method = "`SET` of 100 bytes at the source. Both sites share the machine and its disk.";
+    let method = "`SET` of 100 bytes at the source. The standby has its files in memory, and uses only \
+        idle CPU time.";
     report.table(
         "Write latency with a standby",
         method,
         &["with a standby", "without"],
     );
-    let (sites, alone) = (start_pair(), Site::start());
+    let (sites, alone) = (start_pair(Site::start_apart()), Site::start());
     for (state, is_frozen) in [("healthy", false), ("frozen", true)] {
         sites[1].freeze(is_frozen);
         let metrics = [Metric("median latency", "ms"), P99];
-        report.medians(&format!("{state}, {}", case()), metrics, ROUNDS, |side| {
-            let plan = writes([sites[0].port, alone.port][side]);
-            let ((), outcome) = while_loaded(&plan, || sleep(round_duration() * 3));
-            [50.0, 99.0].map(|it| outcome.tally.total().percentile(it) / 1e6)
-        });
+        report.medians(
+            &format!("{state}, {}", case()),
+            metrics,
+            LATENCY_ROUNDS,
+            |side| {
+                let plan = writes([sites[0].port, alone.port][side]);
+                let ((), outcome) = while_loaded(&plan, || sleep(round_duration() * 3));
+                [50.0, 99.0].map(|it| outcome.tally.total().percentile(it) / 1e6)
+            },
+        );
     }
     sites[1].freeze(false);
 }
@@ -206,7 +232,7 @@ pub fn latency(report: &mut Report) {
 pub fn switchover(report: &mut Report) {
     let method = "The slowest write through a proxy. The sites and the tool are 70 ms apart.";
     report.table("Switchover", method, &["Holdfast"]);
-    let sites = start_pair();
+    let sites = start_pair(Site::start());
     let [first, second] = addresses(&sites).map(String::from);
     let (_proxy, port) = rates::start_proxy(&[first, "--standby".into(), second]);
     let increment = |out: &mut Vec<u8>, _| encode(out, &[b"INCR", b"count"]);
