@@ -355,7 +355,8 @@ pub(super) fn record_user(ex: &mut Executor, name: &[u8], change: UserChange) {
     if crate::acl::replicates_settings(ex) && merged::takes_user(shared, &key) {
         return merged::share_user(ex, name, change);
     }
-    if change.after.is_none() && shared.feed.is_some() {
+    // A node that has yet to join must not keep an identifier that the others will never learn.
+    if change.after.is_none() && shared.feed.is_some() && !crate::acl::replicates_settings(ex) {
         let deletion = ex.core.host.seed();
         ex.access.users.set_deletions(name, vec![deletion]);
     }

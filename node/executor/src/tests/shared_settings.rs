@@ -45,6 +45,25 @@ fn finish(t: &mut Test, feed: &Feed, has_quorum: bool) {
     t.pass(0);
 }
 
+/// Vouchers depend on the identifier, so a proxy's logins would be valid only on this node.
+#[test]
+fn a_deletion_before_joining_leaves_no_local_identifier() {
+    let mut t = Test::with(
+        true,
+        &[("cluster-enabled", "yes"), ("durability", "quorum")],
+    );
+    let feed = Arc::new(Feed::default());
+    crate::settings::restore_settings(&mut t.ex, feed.clone(), State::default());
+    for (command, exists) in [("ACL SETUSER shop\n", true), ("ACL DELUSER shop\n", false)] {
+        let id = t.connect();
+        t.send(id, command);
+        let change = feed.take_changes().pop_front().expect("a change");
+        crate::settings::execute_change(&mut t.ex, &change);
+        assert_eq!(t.ex.access.users.find(b"shop").is_some(), exists);
+    }
+    assert_eq!(t.ex.access.users.last_deletion(b"shop"), 0);
+}
+
 #[test]
 fn a_split_transaction_waits_for_the_quorum() {
     let mut server = Server::new();
