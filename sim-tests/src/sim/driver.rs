@@ -29,6 +29,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 struct Lag {
     held: Vec<ToExecutor>,
     until_ms: u64,
+    /// The messages from before the start, such as the saved users, always precede the clients.
+    has_started: bool,
 }
 
 impl Lag {
@@ -37,7 +39,8 @@ impl Lag {
 
     fn deliver(&mut self, executor: &mut Executor, message: ToExecutor, now_ms: u64) {
         let core = &executor.core;
-        if now_ms >= self.until_ms + Self::INTERVAL_MS
+        if self.has_started
+            && now_ms >= self.until_ms + Self::INTERVAL_MS
             && core.settings.mode.is_durable_server()
             && !core.settings.serves_stale_data
             && core.shard.journal.serving().is_none()
@@ -126,6 +129,7 @@ pub async fn run(
             e = rx.recv(), if takes_input => event = e,
             () = tokio::time::sleep(wait) => {}
         }
+        lag.has_started |= message.is_none();
         heap.sample(&executor);
         executor.begin_turn(clock.now());
         let now_ms = executor.core.now.mono_ms();
