@@ -81,6 +81,10 @@ impl Replicator {
                 Ok(String::new())
             }
             Kind::Survey => Ok(self.describe_shard(self.read_log().await)),
+            // The requester was deposed, so it cannot take over. This shard may have done so since.
+            Kind::Fence if ShardId::parse(text.as_bytes()).is_some_and(|it| self.leads(it)) => {
+                Ok(self.describe_shard(None))
+            }
             Kind::Fence => {
                 // Let the current change finish. Two shards may be fencing each other.
                 let _turn = timeout(EXCHANGE_LIMIT / 2, self.turn.lock()).await;

@@ -132,11 +132,15 @@ impl Replicator {
         Ok((session, text.map_err(io::Error::other)?))
     }
 
-    async fn fence(self: Arc<Self>, mut session: Session) -> io::Result<(Session, String)> {
+    async fn fence(
+        self: Arc<Self>,
+        mut session: Session,
+        own: ShardId,
+    ) -> io::Result<(Session, String)> {
         // With a closed map, the node reads its log even after the fence.
         session = self.clone().push(session).await?;
         let text = self
-            .ask(&mut session, Kind::Fence, "")
+            .ask(&mut session, Kind::Fence, &own.to_string())
             .await
             .map_err(io::Error::other)?;
         Ok((self.sync(session).await?, text))
@@ -215,7 +219,9 @@ impl Replicator {
             .run(CloseMergedSettings())
             .await
             .map_err(|it| it.to_string())?;
-        let fences = answers.into_iter().map(|it| self.clone().fence(it.0));
+        let fences = answers
+            .into_iter()
+            .map(|it| self.clone().fence(it.0, log.shard));
         let fencing = Exchanges::start(3 * self.time_limit(), fences);
         if !self.map().is_ordered() && !self.save().await {
             return Err("its primary cannot save them".into());

@@ -54,7 +54,7 @@ pub enum Kind {
     Commit = 8,
     /// Request: describe your shard for a [takeover](super::takeover).
     Survey = 9,
-    /// Like `Survey`, after committing a fence.
+    /// Like `Survey`, after committing a fence. The text is the requester's shard.
     Fence = 10,
     /// Request: respond with the hash of your node key, and register mine if it is included.
     Key = 11,
