@@ -15,9 +15,12 @@
 //! The bus may not know the shard of a node that is down. Each primary therefore lists the nodes that
 //! its answer *covers*: those of its shard, witnesses and plain nodes.
 //!
+//! A primary also lists the data nodes that it knows, because the new owner may not know them all.
+//! Gossip spreads only the reachable ones, so a silent node is listed with its shard.
+//!
 //! ```text
-//! description  SHARD ; VOTER... ; DATA-NODE... ; COVERED...  from a primary, with the nodes it knows
-//!              none                                          from a node without a shard
+//! description  SHARD ; VOTER... ; NODE[=SHARD]... ; COVERED...  from a primary
+//!              none                                             from a node without a shard
 //! ```
 
 use super::Replicator;
@@ -72,17 +75,40 @@ impl Placement {
         nodes
     }
 
-    /// Returns whether `node` may be a data node of a shard that has not `answered`.
+    fn list_data_nodes(&self) -> String {
+        let entry = |(node, shard): (&NodeId, &ShardId)| match self.view.reachable.contains(node) {
+            true => node.to_string(),
+            false => format!("{node}={shard}"),
+        };
+        Vec::from_iter(self.view.shards.iter().map(entry)).join(" ")
+    }
+
+    /// Returns the silent nodes in another primary's `list` that this node does not know.
+    ///
+    /// # Errors
+    /// Returns a reachable node that this node has yet to learn of.
+    fn unknown_in(&self, list: &str) -> Result<Vec<(NodeId, ShardId)>, NodeId> {
+        let entries = list.split(' ').filter_map(|entry| {
+            let (node, shard) = entry.split_once('=').unwrap_or((entry, ""));
+            let node = NodeId::parse(node.as_bytes())?;
+            let is_known = node == self.view.me || self.view.others.contains(&node);
+            let shard = ShardId::parse(shard.as_bytes());
+            (!is_known).then(|| shard.map(|it| (node, it)).ok_or(node))
+        });
+        entries.collect()
+    }
+
+    /// Returns whether `node`, last seen in `shard`, may be a data node of a shard that has not
+    /// `answered`.
     fn is_missing(
         &self,
-        node: &NodeId,
+        (node, shard): &(NodeId, ShardId),
         answered: &BTreeSet<ShardId>,
         covered: &BTreeSet<NodeId>,
     ) -> bool {
         // A reachable node announces its shard itself.
         let is_covered = covered.contains(node) && !self.view.reachable.contains(node);
-        let shard = self.view.shards.get(node);
-        shard.is_some_and(|it| !answered.contains(it) && (self.is_required(it) || !is_covered))
+        !answered.contains(shard) && (self.is_required(shard) || !is_covered)
     }
 }
 
@@ -104,10 +130,12 @@ impl Replicator {
             None => String::new(),
             Some(group) => {
                 let voters = group.status().members.into_iter().filter(|it| it.voter);
-                let known = list(self.data_nodes().into_keys());
-                let covered = self
-                    .placement()
-                    .covered(group.shard(), &group.member_names());
+                let placement = self.placement();
+                let known = match self.is_cluster() {
+                    true => placement.list_data_nodes(),
+                    false => String::new(),
+                };
+                let covered = placement.covered(group.shard(), &group.member_names());
                 format!(
                     "{};{};{known};{}",
                     group.shard(),
@@ -148,13 +176,15 @@ impl Replicator {
 
     /// Checks that no shard outside `answers` can have a change.
     fn check_answers(&self, log: LogView, answers: &[(Session, String)]) -> Result<(), String> {
-        let (view, own) = (self.links.settings_view(), self.describe_shard(Some(log)));
+        let (placement, own) = (self.placement(), self.describe_shard(Some(log)));
+        let view = &placement.view;
         let answers = answers.iter().filter(|it| !it.0.abstains());
         let mut texts = BTreeMap::from_iter(answers.clone().map(|it| (it.0.node, it.1.as_str())));
         texts.insert(view.me, &own);
         let saved = answers.filter(|it| it.0.confirms()).map(|it| it.0.node);
         let saved = BTreeSet::from_iter(saved.chain([view.me]));
         let (mut shards, mut covered) = (BTreeSet::new(), BTreeSet::new());
+        let mut nodes = BTreeSet::from_iter(self.data_nodes());
         for text in texts.values() {
             let [shard, voters, known, covers] = Vec::from_iter(text.split(';'))[..] else {
                 continue;
@@ -163,24 +193,16 @@ impl Replicator {
             if !self.map().is_ordered() && (&voters & &saved).len() * 2 <= voters.len() {
                 return Err(format!("a majority of shard {shard} has not saved them"));
             }
-            if let Some(node) = nodes_in(known)
-                .difference(&view.others)
-                .find(|it| **it != view.me)
-            {
-                return Err(format!(
-                    "its primary does not know node {node}, as shard {shard} does"
-                ));
-            }
+            nodes.extend(placement.unknown_in(known).map_err(|node| {
+                format!("its primary does not know node {node}, as shard {shard} does")
+            })?);
             shards.extend(ShardId::parse(shard.as_bytes()));
             covered.extend(nodes_in(covers));
         }
-        let (mut missing, placement) = (self.data_nodes(), self.placement());
-        missing.retain(|node, _| {
-            placement.is_missing(node, &shards, &covered) && texts.get(node) != Some(&NO_SHARD)
+        let missing = nodes.iter().find(|it| {
+            placement.is_missing(it, &shards, &covered) && texts.get(&it.0) != Some(&NO_SHARD)
         });
-        missing
-            .first_key_value()
-            .map_or(Ok(()), |(node, shard)| Err(silence(node, shard)))
+        missing.map_or(Ok(()), |(node, shard)| Err(silence(node, shard)))
     }
 
     async fn try_take_over(self: &Arc<Self>, log: LogView) -> Result<LogView, String> {
@@ -292,7 +314,7 @@ mod tests {
     /// `here` and `there` are the node's shard as this node and the answering primary know it.
     fn is_missing(here: ShardId, there: Option<ShardId>, members: &[NodeId]) -> bool {
         let covered = placement(there).covered(ANSWERING, members);
-        placement(Some(here)).is_missing(&NODE, &[ANSWERING].into(), &covered)
+        placement(Some(here)).is_missing(&(NODE, here), &[ANSWERING].into(), &covered)
     }
 
     #[test]
@@ -312,6 +334,20 @@ mod tests {
         }
         let mut here = placement(Some(OTHER));
         Arc::make_mut(&mut here.view).reachable.insert(NODE);
-        assert!(here.is_missing(&NODE, &[ANSWERING].into(), &[NODE].into()));
+        assert!(here.is_missing(&(NODE, OTHER), &[ANSWERING].into(), &[NODE].into()));
+    }
+
+    #[test]
+    fn only_a_reachable_node_must_be_known() {
+        let mut here = placement(None);
+        let mut there = placement(Some(ANSWERING));
+        assert_eq!(here.unknown_in(&there.list_data_nodes()), Ok(vec![]));
+
+        Arc::make_mut(&mut here.view).others.clear();
+        let silent = vec![(NODE, ANSWERING)];
+        assert_eq!(here.unknown_in(&there.list_data_nodes()), Ok(silent));
+
+        Arc::make_mut(&mut there.view).reachable.insert(NODE);
+        assert_eq!(here.unknown_in(&there.list_data_nodes()), Err(NODE));
     }
 }

@@ -232,6 +232,33 @@ fn the_role_follows_slot_0() {
 }
 
 #[test]
+fn a_new_shard_takes_over_without_knowing_a_lost_replica() {
+    let (mut cluster, all @ [a, b, _]) = three_shards("");
+    wait_for_role(&mut cluster, &all, a);
+    let [_, emptied] = [2, 3].map(|voters| {
+        let replica = cluster.add_node(&[]);
+        cluster.start(replica);
+        cluster.meet(b, replica);
+        cluster.wait_all_connected();
+        cluster.replicate(replica, b);
+        cluster.wait_voters(&[b], voters);
+        replica
+    });
+    let lost = cluster.id(emptied);
+    cluster.kill(emptied);
+    cluster.wipe(emptied);
+    cluster.start(emptied);
+    // Gossip omits a node whose address another one has taken.
+    wait(&mut cluster, &all, "CLUSTER NODES", "noaddr");
+    cluster.meet(a, emptied);
+    let target = cluster.id(emptied);
+    let migrate = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {target}");
+    wait(&mut cluster, &[a], &migrate, "OK");
+    wait_for_role(&mut cluster, &all, emptied);
+    assert!(!reply(&cluster, emptied, "CLUSTER NODES").contains(&lost));
+}
+
+#[test]
 fn a_drained_shard_stays_until_its_successor_has_the_users() {
     let (mut cluster, all @ [a, b, c]) = three_shards("cluster-require-full-coverage no");
     wait_for_role(&mut cluster, &all, a);
