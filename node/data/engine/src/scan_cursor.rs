@@ -1,11 +1,12 @@
 //! The cursor of the `SCAN` family, as clients see it.
 //!
-//! Shards hash with different seeds, so a position is valid only on the shard that returned it. If
-//! keys can move to another shard, in a slot migration or a switchover, the cursor names its shard.
-//! Any other shard restarts the scan, which can repeat elements but misses none.
+//! A position is valid only with the hash seeds that produced it, and shards have different seeds.
+//! If keys can move to another shard, in a slot migration or a switchover, the cursor has a tag that
+//! derives from the seeds. A node with another tag restarts the scan, which can repeat elements but
+//! misses none. One pair of shards in 32,768 has equal tags.
 //!
 //! ```text
-//! 1 | shard's tag (15 bits) | whether the position is shifted (1 bit) | position (36 bits)
+//! 1 | tag (15 bits) | whether the position is shifted (1 bit) | position (36 bits)
 //! ```
 //!
 //! That fits the 53 bits of a JavaScript number. Tables count in the low bits of a position. Record
@@ -24,7 +25,7 @@ const HAS_TAG: u16 = 1 << 15;
 pub struct ScanCursor {
     /// Where the scan continues.
     pub position: u64,
-    /// This shard's tag with [`HAS_TAG`], or 0.
+    /// This node's tag with [`HAS_TAG`], or 0.
     tag: u64,
 }
 
