@@ -5,6 +5,14 @@ pub struct WantedAttachments {
     #[prost(bytes = "bytes", tag = "1")]
     pub attachments: ::prost::bytes::Bytes,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotQuery {
+    #[prost(message, optional, tag = "1")]
+    pub route: ::core::option::Option<Route>,
+    /// The size of the sender's snapshot. A witness divides its space among shards by this.
+    #[prost(uint64, tag = "2")]
+    pub snapshot_bytes: u64,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotAdvice {
     /// The receiver is writing a snapshot, or is about to.
@@ -19,7 +27,7 @@ pub struct SnapshotAdvice {
     /// An attachment of the receiver's snapshot is damaged.
     #[prost(bool, tag = "4")]
     pub has_damage: bool,
-    /// The receiver's free disk space plus its files of this shard, or 0 if unknown.
+    /// The disk space that this shard may take on the receiver, or 0 if unknown.
     #[prost(uint64, tag = "5")]
     pub space_bytes: u64,
     /// The size of the receiver's whole log.

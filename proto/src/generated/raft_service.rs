@@ -369,7 +369,7 @@ pub mod raft_service_client {
         /// A data node asks this before it writes or sends a snapshot. Not supported by release 1.0.
         pub async fn plan_snapshot(
             &mut self,
-            request: impl tonic::IntoRequest<super::Route>,
+            request: impl tonic::IntoRequest<super::SnapshotQuery>,
         ) -> std::result::Result<tonic::Response<super::SnapshotAdvice>, tonic::Status> {
             self.inner
                 .ready()
@@ -508,7 +508,7 @@ pub mod raft_service_server {
         /// A data node asks this before it writes or sends a snapshot. Not supported by release 1.0.
         async fn plan_snapshot(
             &self,
-            request: tonic::Request<super::Route>,
+            request: tonic::Request<super::SnapshotQuery>,
         ) -> std::result::Result<tonic::Response<super::SnapshotAdvice>, tonic::Status>;
         /// Precedes a snapshot that has attachments. Not supported by release 1.0.
         async fn offer_attachments(
@@ -1132,7 +1132,7 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/PlanSnapshot" => {
                     #[allow(non_camel_case_types)]
                     struct PlanSnapshotSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::Route>
+                    impl<T: RaftService> tonic::server::UnaryService<super::SnapshotQuery>
                     for PlanSnapshotSvc<T> {
                         type Response = super::SnapshotAdvice;
                         type Future = BoxFuture<
@@ -1141,7 +1141,7 @@ pub mod raft_service_server {
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::Route>,
+                            request: tonic::Request<super::SnapshotQuery>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {

@@ -294,7 +294,7 @@ pub mod raft_service_client {
         }
         pub async fn plan_snapshot(
             &mut self,
-            request: impl tonic::IntoRequest<super::Route>,
+            request: impl tonic::IntoRequest<super::SnapshotQuery>,
         ) -> Result<tonic::Response<super::SnapshotAdvice>, tonic::Status> {
             self.inner
                 .ready()
@@ -401,7 +401,7 @@ pub mod raft_service_server {
         ) -> Result<tonic::Response<Self::CallAppStream>, tonic::Status>;
         async fn plan_snapshot(
             &self,
-            request: tonic::Request<super::Route>,
+            request: tonic::Request<super::SnapshotQuery>,
         ) -> Result<tonic::Response<super::SnapshotAdvice>, tonic::Status>;
         async fn offer_attachments(
             &self,
@@ -734,7 +734,7 @@ pub mod raft_service_server {
                         let request = request
                             .map(|mut stream| {
                                 let first = stream.next().now_or_never().unwrap().unwrap();
-                                *first.unwrap().downcast::<super::Route>().unwrap()
+                                *first.unwrap().downcast::<super::SnapshotQuery>().unwrap()
                             });
                         let response: tonic::Response<_> = (*inner)
                             .plan_snapshot(request)

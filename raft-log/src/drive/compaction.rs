@@ -7,6 +7,7 @@ mod pressure;
 mod room;
 mod turns;
 mod witness_room;
+mod witness_shares;
 mod witnesses;
 
 use std::sync::Arc;
@@ -25,12 +26,12 @@ use crate::rt;
 use crate::snapshots::Stored;
 use crate::types::Role;
 use garbage::Garbage;
-pub use limits::space_bytes;
 use limits::{ABSENT, Limits, NEEDED, SHORT_INTERVAL_MIN, SLOW_MEMBER, Space, short_interval};
 pub use pressure::{Pressure, Throttle};
 pub use room::{Reservation, Room};
 pub use turns::Turn;
 use turns::Wait;
+pub use witness_shares::{Claim, space_share};
 use witnesses::{WitnessSpace, send_to_witnesses};
 
 /// Interval between checks of the log's size, rounded up to the next tick.
@@ -135,6 +136,7 @@ impl DataNode {
         pressure.relieve(core, &self.space).await;
         let (wait, now) = (self.wait.take(), Instant::now());
         let awaited = core.compaction.cover_wanted.swap(0, Ordering::Relaxed);
+        let is_holding = pressure.holds_for_witness.swap(false, Ordering::Relaxed);
         self.note_outdated(core, now).await;
         if may_snapshot && self.is_due(core, awaited).await {
             if wait.is_none() {
@@ -148,6 +150,7 @@ impl DataNode {
             };
             let _hurry = is_short.then(|| core.context.disk.pacer().hurry());
             let is_urgent = is_short
+                || is_holding
                 || core.compaction.room.is_holding(core)
                 || pressure.is_critical(core).await;
             let growth_max = if is_urgent { 0 } else { limits.wait };

@@ -8,7 +8,7 @@ use std::time::Instant;
 use holdfast_ids::MemberId;
 
 use super::{Core, Metrics};
-use crate::drive::{Pressure, Room, Turn};
+use crate::drive::{Claim, Pressure, Room, Turn};
 use crate::types::Role;
 
 /// The leader's record of the entries that witnesses may discard because every data voter has them.
@@ -72,6 +72,7 @@ pub(crate) struct Compaction {
     pub turn: Turn,
     pub room: Room,
     pub pressure: Pressure,
+    pub claim: Mutex<Claim>,
     pub snapshot_wanted: AtomicBool,
     /// The same, even without new entries.
     pub rewrite_wanted: AtomicBool,

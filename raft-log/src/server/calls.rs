@@ -259,20 +259,21 @@ impl RaftService for Service {
 
     async fn plan_snapshot(
         &self,
-        request: Request<wire::Route>,
+        request: Request<wire::SnapshotQuery>,
     ) -> Result<Response<wire::SnapshotAdvice>, Status> {
+        let query = request.get_ref();
         let (core, from) = self
-            .member(shard_of(&request), Some(request.get_ref()))
+            .member(shard_of(&request), query.route.as_ref())
             .await?;
-        let groups = self.shared.groups().len().max(1) as u64;
+        let groups = Vec::from_iter(self.shared.groups().values().cloned());
         let current = core.snapshots.current();
         let covered = current.as_ref().map_or(0, |it| it.index());
         Ok(Response::new(wire::SnapshotAdvice {
             has_turn: core.compaction.turn.on_asked(from < core.config.me),
             log_bytes: core.log.bytes_after(covered),
-            free_bytes: core.log.free_bytes().await / groups,
+            free_bytes: core.log.free_bytes().await / groups.len().max(1) as u64,
             has_damage: current.is_some_and(|it| it.lacks_data()),
-            space_bytes: crate::drive::space_bytes(&core).await,
+            space_bytes: crate::drive::space_share(&core, query.snapshot_bytes, &groups).await,
             stored_log_bytes: core.log.bytes(),
         }))
     }

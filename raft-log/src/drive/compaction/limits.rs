@@ -124,14 +124,11 @@ impl Limits {
     }
 }
 
-/// Returns the size of this shard's files plus the free space, or 0 if that is unknown.
-pub async fn space_bytes(core: &Core) -> u64 {
+/// Returns the size of this shard's files, and the free space or 0 if that is unknown.
+pub async fn used_and_free(core: &Core) -> (u64, u64) {
     let mut space = Space::default();
     space.update(core).await;
-    match space.free_bytes {
-        0 => 0,
-        _ => space.available(),
-    }
+    (space.available() - space.free_bytes, space.free_bytes)
 }
 
 /// The last measurement of the disk.

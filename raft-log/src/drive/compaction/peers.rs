@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use holdfast_ids::{MemberId, NodeId};
-use holdfast_proto::raft::SnapshotAdvice;
 use holdfast_proto::raft::raft_service_client::RaftServiceClient;
+use holdfast_proto::raft::{SnapshotAdvice, SnapshotQuery};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
@@ -37,9 +37,10 @@ impl Peer {
 
     /// A member that does not answer counts as having neither the turn nor free space.
     pub async fn ask(&mut self, core: &Core) -> SnapshotAdvice {
-        let call = self
-            .client
-            .plan_snapshot(core.context.route(Some(&self.id)));
+        let call = self.client.plan_snapshot(SnapshotQuery {
+            route: Some(core.context.route(Some(&self.id))),
+            snapshot_bytes: core.snapshots.current().map_or(0, |it| it.total_bytes()),
+        });
         match timeout(TIMEOUT, call).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(_)) | Err(_) => SnapshotAdvice::default(),

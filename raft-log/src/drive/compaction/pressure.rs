@@ -37,6 +37,8 @@ pub struct Pressure {
     lacks_room: AtomicBool,
     /// Whether a snapshot is being sent to the witnesses.
     pub(super) is_sending: AtomicBool,
+    /// Whether proposals have waited for a witness's next snapshot since the last check.
+    pub(super) holds_for_witness: AtomicBool,
 }
 
 fn snapshot_bytes(core: &Core) -> u64 {

@@ -4,7 +4,8 @@
 //! can never be compacted. So the log has an *allowance*: at half of it the leader sends a snapshot,
 //! and at all of it proposals wait.
 //!
-//! The allowance follows the witness's free space plus its files, which a transfer does not change.
+//! The allowance follows the shard's [share](super::witness_shares) of the witness's disk, which a
+//! transfer does not change.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -70,7 +71,7 @@ pub(super) fn needs_snapshot(core: &Core, witness: &SnapshotAdvice) -> bool {
 }
 
 /// Returns whether the witnesses keep more than a segment of log for a data voter.
-fn has_absent_voter(core: &Core) -> bool {
+pub(super) fn has_absent_voter(core: &Core) -> bool {
     let matched = core.context.all_data_matched.load(Ordering::Relaxed);
     core.log.purged().is_some_and(|id| id.index >= matched)
         || core.log.bytes_after(matched.saturating_sub(1)) > core.config.segment_bytes
@@ -88,6 +89,8 @@ async fn ask(core: Arc<Core>, is_holding: bool) -> Vec<SnapshotAdvice> {
         needs_snapshot(&core, witness) && (pays || is_holding)
     });
     if is_wanted && !was_sending && !is_sending() {
+        let holds = &core.compaction.pressure.holds_for_witness;
+        holds.fetch_or(is_holding, Ordering::Relaxed);
         let wanted = &core.compaction.cover_wanted;
         wanted.fetch_max(covered + 1, Ordering::Relaxed);
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use holdfast_ids::MemberId;
+use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::MemDisk;
 use holdfast_raft_log::{Group, GroupConfig, MAGIC, RaftServer, Role, StartError, Transport};
 use holdfast_testkit::ports;
@@ -35,6 +35,7 @@ pub struct Cluster {
     pub disk: MemDisk,
     pub book: AddressBook,
     addrs: Vec<SocketAddr>,
+    shard: ShardId,
     tune: fn(&mut GroupConfig),
 }
 
@@ -66,6 +67,7 @@ impl Cluster {
             disk: MemDisk::new(),
             book,
             addrs,
+            shard: SHARD,
             tune,
         }
     }
@@ -81,7 +83,16 @@ impl Cluster {
             disk: self.disk.clone(),
             book,
             addrs: self.addrs.clone(),
+            shard: self.shard,
             tune: self.tune,
+        }
+    }
+
+    /// Returns a view of the cluster that starts the groups of a second shard.
+    pub fn other_shard(&self) -> Cluster {
+        Cluster {
+            shard: ShardId([6; 20]),
+            ..self.apart()
         }
     }
 
@@ -122,6 +133,24 @@ impl Cluster {
         me: MemberId,
     ) -> Result<Node, StartError> {
         let (server, door) = self.serve(n).await;
+        let (group, list) = self.start_group(&server, disk, n, role, me).await?;
+        Ok(Node {
+            group,
+            server,
+            door,
+            list,
+        })
+    }
+
+    /// Starts a group on the server of node `n`.
+    pub async fn start_group(
+        &self,
+        server: &RaftServer,
+        disk: &MemDisk,
+        n: u8,
+        role: Role,
+        me: MemberId,
+    ) -> Result<(Group, Arc<Mutex<List>>), StartError> {
         let list: Arc<Mutex<List>> = Arc::default();
         let disk: Arc<MemDisk> = Arc::new(disk.clone());
         let app = ListApp {
@@ -130,14 +159,12 @@ impl Cluster {
         };
         let mut config = config(n, role);
         config.me = me;
+        if self.shard != SHARD {
+            config.shard = self.shard;
+            config.dir = format!("/other/node{n}").into();
+        }
         (self.tune)(&mut config);
-        let group = Group::start(config, disk, app, &server).await?;
-        Ok(Node {
-            group,
-            server,
-            door,
-            list,
-        })
+        Ok((Group::start(config, disk, app, server).await?, list))
     }
 
     /// Listens on the node's address, and passes connections to its server.

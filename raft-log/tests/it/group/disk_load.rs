@@ -153,6 +153,51 @@ fn a_witness_gets_a_snapshot_if_it_may_lack_the_space_for_the_next_one() {
     });
 }
 
+#[test]
+fn shards_that_lack_a_replica_share_the_space_of_their_witness() {
+    run(async {
+        let cluster = small_segments();
+        let (a, witness, witness_disk) = without_replica(&cluster).await;
+        let other = cluster.other_shard();
+        let (c, d) = (
+            other.start(3, Role::Data).await,
+            other.start(4, Role::Data).await,
+        );
+        c.begin_shard().await;
+        let (shared, _) = other
+            .start_group(&witness.server, &witness_disk, 2, Role::Witness, id(5))
+            .await
+            .unwrap();
+        for group in [&d.group, &shared] {
+            group.join(&[name(3)]).await.unwrap();
+        }
+        c.write_many(1, DATA_BYTES).await;
+        let applied = c.group.status().applied;
+        until("the witness compacts", LONG, || {
+            shared.status().purged >= applied
+        })
+        .await;
+        take_snapshot(&c).await;
+        d.stop().await;
+
+        // Alone, either shard could log twice as much before it needs to send a snapshot.
+        witness_disk.set_capacity(Some(5 * DATA_BYTES as u64));
+        c.write_many(1, DATA_BYTES / 8).await;
+        a.write_many(1, DATA_BYTES / 3).await;
+        // A leader asks its witness only when it logs something.
+        for _ in 0..8 {
+            pause().await;
+            for leader in [&c, &a] {
+                leader.write_many(1, DATA_BYTES / 200).await;
+            }
+            if covered(&witness).is_some() {
+                break;
+            }
+        }
+        until("the witness has one", LONG, || covered(&witness).is_some()).await;
+    });
+}
+
 /// Returns a leader, a replica that it cannot reach yet, and their witness. The replica has missed
 /// `missed` quarters of `DATA_BYTES`. It has begun to replace its snapshot of `DATA_BYTES`, is blocked
 /// by `is_saving`, and has `free` bytes of space.
