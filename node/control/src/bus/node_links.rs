@@ -42,6 +42,8 @@ pub(crate) struct View {
     pub shards: BTreeMap<NodeId, ShardId>,
     /// The shards of the other nodes that have slots.
     pub owners: BTreeSet<ShardId>,
+    /// Those of `owners` whose primary is known to be plain.
+    pub plain_owners: BTreeSet<ShardId>,
     /// The owner of slot 0, unless it is known to be plain.
     pub first_shard: Option<ShardId>,
     pub is_first_plain: bool,
@@ -320,6 +322,10 @@ impl NodeLinks {
                 .collect(),
             owners: others()
                 .filter(|it| !it.slots.is_empty())
+                .map(|it| it.shard)
+                .collect(),
+            plain_owners: others()
+                .filter(|it| !it.slots.is_empty() && bus.has_no_log(&it.id))
                 .map(|it| it.shard)
                 .collect(),
             first_shard: first.filter(is_durable).map(|it| it.shard),

@@ -16,10 +16,12 @@
 //! its answer *covers*: those of its shard, witnesses and plain nodes.
 //!
 //! A primary also lists the data nodes that it knows, because the new owner may not know them all.
-//! Gossip spreads only the reachable ones, so a silent node is listed with its shard.
+//! Gossip spreads only the reachable ones, so a silent node is listed with its shard. Other members
+//! list those of the ordering shard, which may have been silent since before any primary joined.
 //!
 //! ```text
 //! description  SHARD ; VOTER... ; NODE[=SHARD]... ; COVERED...  from a primary
+//!              ; ; NODE[=SHARD]... ;                            from another member
 //!              none                                             from a node without a shard
 //! ```
 
@@ -62,7 +64,12 @@ struct Placement {
 impl Placement {
     /// Returns whether `shard` must answer for its nodes, even if another shard still lists them.
     fn is_required(&self, shard: &ShardId) -> bool {
-        self.view.owners.contains(shard) || self.ordering == Some(*shard)
+        self.view.owners.contains(shard) && !self.is_plain(shard) || self.ordering == Some(*shard)
+    }
+
+    /// Returns whether `shard` has no log with changes. The mode of its silent nodes may be unknown.
+    fn is_plain(&self, shard: &ShardId) -> bool {
+        self.view.plain_owners.contains(shard) && self.ordering != Some(*shard)
     }
 
     /// Returns the nodes that are not data nodes of any shard but `own`, whose log has `members`.
@@ -75,15 +82,18 @@ impl Placement {
         nodes
     }
 
-    fn list_data_nodes(&self) -> String {
+    /// Lists the data nodes of all shards, or only those of the ordering shard.
+    fn list_data_nodes(&self, all: bool) -> String {
         let entry = |(node, shard): (&NodeId, &ShardId)| match self.view.reachable.contains(node) {
             true => node.to_string(),
             false => format!("{node}={shard}"),
         };
-        Vec::from_iter(self.view.shards.iter().map(entry)).join(" ")
+        let nodes = self.view.shards.iter();
+        let nodes = nodes.filter(|it| all || self.ordering == Some(*it.1));
+        Vec::from_iter(nodes.map(entry)).join(" ")
     }
 
-    /// Returns the silent nodes in another primary's `list` that this node does not know.
+    /// Returns the silent nodes in another node's `list` that this node does not know.
     ///
     /// # Errors
     /// Returns a reachable node that this node has yet to learn of.
@@ -108,7 +118,8 @@ impl Placement {
     ) -> bool {
         // A reachable node announces its shard itself.
         let is_covered = covered.contains(node) && !self.view.reachable.contains(node);
-        !answered.contains(shard) && (self.is_required(shard) || !is_covered)
+        let is_settled = answered.contains(shard) || self.is_plain(shard);
+        !is_settled && (self.is_required(shard) || !is_covered)
     }
 }
 
@@ -121,20 +132,20 @@ impl Replicator {
     }
 
     pub(super) fn describe_shard(&self, log: Option<LogView>) -> String {
-        let groups = self.groups();
+        let (groups, placement) = (self.groups(), self.placement());
+        let known = |all| match self.is_cluster() {
+            true => placement.list_data_nodes(all),
+            false => String::new(),
+        };
         match groups
             .iter()
             .find(|it| log.is_some_and(|log| log.shard == it.shard()))
         {
             None if groups.is_empty() => NO_SHARD.into(),
-            None => String::new(),
+            None => format!(";;{};", known(false)),
             Some(group) => {
                 let voters = group.status().members.into_iter().filter(|it| it.voter);
-                let placement = self.placement();
-                let known = match self.is_cluster() {
-                    true => placement.list_data_nodes(),
-                    false => String::new(),
-                };
+                let known = known(true);
                 let covered = placement.covered(group.shard(), &group.member_names());
                 format!(
                     "{};{};{known};{}",
@@ -185,16 +196,17 @@ impl Replicator {
         let saved = BTreeSet::from_iter(saved.chain([view.me]));
         let (mut shards, mut covered) = (BTreeSet::new(), BTreeSet::new());
         let mut nodes = BTreeSet::from_iter(self.data_nodes());
-        for text in texts.values() {
+        for (sender, text) in &texts {
             let [shard, voters, known, covers] = Vec::from_iter(text.split(';'))[..] else {
                 continue;
             };
             let voters = nodes_in(voters);
-            if !self.map().is_ordered() && (&voters & &saved).len() * 2 <= voters.len() {
+            let lacks_majority = !shard.is_empty() && (&voters & &saved).len() * 2 <= voters.len();
+            if lacks_majority && !self.map().is_ordered() {
                 return Err(format!("a majority of shard {shard} has not saved them"));
             }
             nodes.extend(placement.unknown_in(known).map_err(|node| {
-                format!("its primary does not know node {node}, as shard {shard} does")
+                format!("its primary does not know node {node}, as node {sender} does")
             })?);
             shards.extend(ShardId::parse(shard.as_bytes()));
             covered.extend(nodes_in(covers));
@@ -338,16 +350,34 @@ mod tests {
     }
 
     #[test]
+    fn a_silent_node_of_a_plain_shard_is_awaited_only_if_that_shard_has_the_role() {
+        for (shard, expected) in [(OWNER, false), (ORDERING, true)] {
+            let mut here = placement(Some(shard));
+            Arc::make_mut(&mut here.view).plain_owners.insert(shard);
+            assert_eq!(here.is_required(&shard), expected);
+            let is_missing = here.is_missing(&(NODE, shard), &[ANSWERING].into(), &[].into());
+            assert_eq!(is_missing, expected);
+        }
+    }
+
+    #[test]
+    fn a_replica_lists_only_the_ordering_shard() {
+        assert_eq!(placement(Some(OWNER)).list_data_nodes(false), "");
+        let listed = placement(Some(ORDERING)).list_data_nodes(false);
+        assert_eq!(listed, format!("{NODE}={ORDERING}"));
+    }
+
+    #[test]
     fn only_a_reachable_node_must_be_known() {
         let mut here = placement(None);
         let mut there = placement(Some(ANSWERING));
-        assert_eq!(here.unknown_in(&there.list_data_nodes()), Ok(vec![]));
+        assert_eq!(here.unknown_in(&there.list_data_nodes(true)), Ok(vec![]));
 
         Arc::make_mut(&mut here.view).others.clear();
         let silent = vec![(NODE, ANSWERING)];
-        assert_eq!(here.unknown_in(&there.list_data_nodes()), Ok(silent));
+        assert_eq!(here.unknown_in(&there.list_data_nodes(true)), Ok(silent));
 
         Arc::make_mut(&mut there.view).reachable.insert(NODE);
-        assert_eq!(here.unknown_in(&there.list_data_nodes()), Err(NODE));
+        assert_eq!(here.unknown_in(&there.list_data_nodes(true)), Err(NODE));
     }
 }
