@@ -487,9 +487,9 @@ impl Operator<'_> {
     /// Finds a data node that has unexpectedly left its shard and now leads an empty shard of its
     /// own.
     ///
-    /// This happens in the following sequence. A `CLUSTER RESET` times out, for example because the
-    /// shard has no quorum. The retry is rejected because the node has become the leader, so the
-    /// operator assumes that the node stays. The first request then completes after all.
+    /// This happens in the following sequence. A `CLUSTER RESET` has an uncertain outcome, for
+    /// example without a quorum. The retry is rejected because the node has become the leader, so
+    /// the operator assumes that the node stays. The first request then completes after all.
     async fn alone(&self, shard: usize) -> Option<usize> {
         let mut leaders = Vec::new();
         for machine in self.layout.data_nodes(shard) {

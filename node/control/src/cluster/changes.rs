@@ -1,7 +1,7 @@
 //! `CLUSTER` subcommands that modify cluster state.
 
 use super::command::{Aim, DONE, Handled, Handler, Then, Wanted, fail, text};
-use super::{Call, Completed, Outcome, ShardError, ShardRequest, refused};
+use super::{Call, Completed, Outcome, ShardError, ShardRequest, UNDER_WAY, refused};
 use bytes::Bytes;
 use holdfast_cluster_bus::{
     Bus, EpochError, Failover, ForgetError, MeetError, NodeView, Now, SlotError,
@@ -612,6 +612,11 @@ impl Handler<'_> {
             [how] if how.eq_ignore_ascii_case(b"hard") => true,
             _ => return fail("syntax error"),
         };
+        // An earlier reset continues even if this node has since become the primary.
+        let mut pending = self.ctl.pending.values();
+        if pending.any(|it| matches!(it, Then::Reset(..))) {
+            return fail(UNDER_WAY);
+        }
         // A primary that is marked as failed may be reset even if it has keys. Its shard has
         // continued without it, so the keys are stale. `REPLICATE` makes the same exception.
         let me = self.bus.myself();

@@ -28,6 +28,6 @@ pub use command::{Call, ClusterCtl, ClusterOptions, Completed, EndpointType, Out
 pub use holdfast_cluster_bus::inject;
 
 pub(crate) use host::{ClusterHost, HostEvent, RunningJobs};
-pub(crate) use shard_requests::refused;
 pub use shard_requests::{AsyncShard, ShardControl, ShardError, ShardRequest, Token};
+pub(crate) use shard_requests::{UNDER_WAY, refused};
 pub use table::{last_known_routing, next_routing};

@@ -96,6 +96,9 @@ pub enum ShardRequest {
     },
 }
 
+/// Error text: only one change of shard may run at a time.
+pub(crate) const UNDER_WAY: &str = "A change of shard is in progress";
+
 /// Why a request failed or has an unknown outcome. The message is the reply text, without the
 /// leading `-ERR `.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ mod min_voters;
 mod outcomes;
 pub(crate) mod quorum;
 
-use crate::cluster::{ClusterHost, ShardError, ShardRequest, Token, refused};
+use crate::cluster::{ClusterHost, ShardError, ShardRequest, Token, UNDER_WAY, refused};
 use crate::leadership::{takeover, transfer};
 use crate::membership::Shards;
 use crate::membership::member::Context;
@@ -32,9 +32,6 @@ const TAKE_LIMIT: Duration = Duration::from_secs(15);
 /// Error text for that timeout. Both shards continue the hand-off regardless.
 const NOT_TAKEN: &str =
     "the slot takeover timed out and may still complete: one of the two shards does not answer";
-
-/// Error text: only one change of shard may run at a time.
-const UNDER_WAY: &str = "A change of shard is in progress";
 
 /// A witness's membership changes in progress.
 ///

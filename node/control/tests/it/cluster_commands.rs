@@ -903,3 +903,22 @@ fn forget_always_asks_the_shard() {
         .expect("a reply");
     assert_eq!(done.reply, b"+OK\r\n");
 }
+
+/// A refusal because of the keys would tell the operator that the node stays in its shard.
+#[test]
+fn a_second_reset_reports_that_the_first_is_in_progress() {
+    let mut s = setup();
+    s.bus = bus(true);
+    s.shard = Box::new(RecordingShard {
+        leads: false,
+        asked: Vec::new(),
+    });
+    let Outcome::Pending(token) = s.run("RESET").0 else {
+        panic!("the log is asked")
+    };
+    s.empty = false;
+    s.check("RESET", "-ERR A change of shard is in progress");
+    let refusal = Err(ShardError::NotLeader);
+    s.ctl.complete(&mut s.bus, token, refusal, NOW).unwrap();
+    assert!(s.run("RESET").1.contains("containing keys"));
+}
