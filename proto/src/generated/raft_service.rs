@@ -1132,7 +1132,9 @@ pub mod raft_service_server {
                 "/holdfast.raft.v1.RaftService/PlanSnapshot" => {
                     #[allow(non_camel_case_types)]
                     struct PlanSnapshotSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::SnapshotQuery>
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::SnapshotQuery>
                     for PlanSnapshotSvc<T> {
                         type Response = super::SnapshotAdvice;
                         type Future = BoxFuture<
