@@ -233,9 +233,9 @@ fn the_role_follows_slot_0() {
 
 #[test]
 fn a_new_shard_takes_over_without_knowing_a_lost_replica() {
-    let (mut cluster, all @ [a, b, _]) = three_shards("");
+    let (mut cluster, all @ [a, b, c]) = three_shards("");
     wait_for_role(&mut cluster, &all, a);
-    let [_, emptied] = [2, 3].map(|voters| {
+    let [kept, emptied] = [2, 3].map(|voters| {
         let replica = cluster.add_node(&[]);
         cluster.start(replica);
         cluster.meet(b, replica);
@@ -249,8 +249,11 @@ fn a_new_shard_takes_over_without_knowing_a_lost_replica() {
     cluster.wipe(emptied);
     cluster.start(emptied);
     // Gossip omits a node whose address another one has taken.
-    wait(&mut cluster, &all, "CLUSTER NODES", "noaddr");
+    wait(&mut cluster, &[a, b, c, kept], "CLUSTER NODES", "noaddr");
     cluster.meet(a, emptied);
+    for part in ["cluster_known_nodes:5", "cluster_state:ok"] {
+        wait(&mut cluster, &[emptied], "CLUSTER INFO", part);
+    }
     let target = cluster.id(emptied);
     let migrate = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {target}");
     wait(&mut cluster, &[a], &migrate, "OK");

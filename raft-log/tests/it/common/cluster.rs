@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::{AddressBook, List, ListApp, ListenerTask, Node, config, id, name, until};
+use super::{AddressBook, List, ListApp, ListenerTask, Node, SHARD, config, id, name, until};
 
 fn free_addr() -> SocketAddr {
     ([127, 0, 0, 1], ports::free_port(&[])).into()
