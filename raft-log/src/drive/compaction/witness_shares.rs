@@ -25,7 +25,9 @@ fn share_of(own: Claim, others: impl Iterator<Item = Claim>, free_bytes: u64) ->
         weights += u128::from(claim.weight);
     }
     let share = pool.saturating_mul(own.weight.into()) / weights.max(1);
-    share.try_into().unwrap_or(u64::MAX)
+    // Other shards may exceed their shares, and need not shrink.
+    let available = free_bytes.saturating_add(own.used_bytes);
+    available.min(share.try_into().unwrap_or(u64::MAX))
 }
 
 /// Records the size of the leader's snapshot. Returns the space that the shard may take, including
@@ -59,6 +61,7 @@ mod tests {
             (claim(300, 0), claim(100, 0), 1000, 750, "a larger shard"),
             (claim(100, 200), claim(300, 0), 800, 250, "its transfer"),
             (claim(100, 0), claim(300, 600), 400, 250, "another transfer"),
+            (claim(300, 50), claim(100, 400), 550, 600, "an excess"),
         ] {
             assert_eq!(share_of(own, [other].into_iter(), free), expected, "{what}");
         }
