@@ -195,7 +195,8 @@ impl Replicator {
         let saved = answers.filter(|it| it.0.confirms()).map(|it| it.0.node);
         let saved = BTreeSet::from_iter(saved.chain([view.me]));
         let (mut shards, mut covered) = (BTreeSet::new(), BTreeSet::new());
-        let mut nodes = BTreeSet::from_iter(self.data_nodes());
+        // Each data node and its shard, with a node that knows it.
+        let mut nodes = BTreeMap::from_iter(self.data_nodes().into_iter().map(|it| (it, view.me)));
         for (sender, text) in &texts {
             let [shard, voters, known, covers] = Vec::from_iter(text.split(';'))[..] else {
                 continue;
@@ -205,16 +206,19 @@ impl Replicator {
             if lacks_majority && !self.map().is_ordered() {
                 return Err(format!("a majority of shard {shard} has not saved them"));
             }
-            nodes.extend(placement.unknown_in(known).map_err(|node| {
+            let unknown = placement.unknown_in(known).map_err(|node| {
                 format!("its primary does not know node {node}, as node {sender} does")
-            })?);
+            })?;
+            nodes.extend(unknown.into_iter().map(|it| (it, *sender)));
             shards.extend(ShardId::parse(shard.as_bytes()));
             covered.extend(nodes_in(covers));
         }
-        let missing = nodes.iter().find(|it| {
+        let missing = nodes.iter().find(|(it, _)| {
             placement.is_missing(it, &shards, &covered) && texts.get(&it.0) != Some(&NO_SHARD)
         });
-        missing.map_or(Ok(()), |(node, shard)| Err(silence(node, shard)))
+        missing.map_or(Ok(()), |((node, shard), at)| {
+            Err(format!("{} at node {at}", silence(node, shard)))
+        })
     }
 
     async fn try_take_over(self: &Arc<Self>, log: LogView) -> Result<LogView, String> {
