@@ -29,7 +29,7 @@ use crate::scrub;
 use crate::ticks::{self, Cadence};
 use crate::types::Role;
 use compaction::cut;
-pub use compaction::{Claim, Pressure, Reservation, Room, Turn, space_share};
+pub use compaction::{Claim, Pressure, Reservation, Room, Turn, space_and_share};
 pub use leadership::is_alone;
 use leadership::{confirm, leader_term, leadership};
 use probe::probe;

@@ -27,12 +27,15 @@ pub struct SnapshotAdvice {
     /// An attachment of the receiver's snapshot is damaged.
     #[prost(bool, tag = "4")]
     pub has_damage: bool,
-    /// The disk space that this shard may take on the receiver, or 0 if unknown.
+    /// The receiver's free disk space plus its files of this shard, or 0 if unknown.
     #[prost(uint64, tag = "5")]
     pub space_bytes: u64,
     /// The size of the receiver's whole log.
     #[prost(uint64, tag = "6")]
     pub stored_log_bytes: u64,
+    /// The part of `space_bytes` that leaves enough for other shards that lack a data voter.
+    #[prost(uint64, tag = "7")]
+    pub share_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppRequest {

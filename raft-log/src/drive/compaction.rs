@@ -31,7 +31,7 @@ pub use pressure::{Pressure, Throttle};
 pub use room::{Reservation, Room};
 pub use turns::Turn;
 use turns::Wait;
-pub use witness_shares::{Claim, space_share};
+pub use witness_shares::{Claim, space_and_share};
 use witnesses::{WitnessSpace, send_to_witnesses};
 
 /// Interval between checks of the log's size, rounded up to the next tick.

@@ -266,6 +266,8 @@ impl RaftService for Service {
             .member(shard_of(&request), query.route.as_ref())
             .await?;
         let groups = Vec::from_iter(self.shared.groups().values().cloned());
+        let (space_bytes, share_bytes) =
+            crate::drive::space_and_share(&core, query.snapshot_bytes, &groups).await;
         let current = core.snapshots.current();
         let covered = current.as_ref().map_or(0, |it| it.index());
         Ok(Response::new(wire::SnapshotAdvice {
@@ -273,7 +275,8 @@ impl RaftService for Service {
             log_bytes: core.log.bytes_after(covered),
             free_bytes: core.log.free_bytes().await / groups.len().max(1) as u64,
             has_damage: current.is_some_and(|it| it.lacks_data()),
-            space_bytes: crate::drive::space_share(&core, query.snapshot_bytes, &groups).await,
+            space_bytes,
+            share_bytes,
             stored_log_bytes: core.log.bytes(),
         }))
     }

@@ -4,8 +4,9 @@
 //! can never be compacted. So the log has an *allowance*: at half of it the leader sends a snapshot,
 //! and at all of it proposals wait.
 //!
-//! The allowance follows the shard's [share](super::witness_shares) of the witness's disk, which a
-//! transfer does not change.
+//! The allowance follows the witness's free space plus its files, which a transfer does not change.
+//! A snapshot is also sent if the shard's [share](super::witness_shares) of that space calls for one.
+//! Proposals never wait for the share, because it can shrink at any time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,6 +29,9 @@ const LOG_SHARE_DIVISOR: u64 = 5;
 /// Unless proposals wait, a new snapshot must cover the allowance divided by this. That limits the
 /// snapshots for a witness that rejects them.
 const GAIN_DIVISOR: u64 = 8;
+/// However small a share is, it calls for a snapshot only once the log is the snapshot's size divided
+/// by this.
+const SHARE_LOG_DIVISOR: u64 = 8;
 
 /// Returns how large a log may be in `space`, or `None` if two snapshots do not fit in any case.
 /// `tail` is the log after the leader's `snapshot`, and may add to the next one.
@@ -47,13 +51,13 @@ fn own_snapshot(core: &Core) -> (u64, u64, u64) {
     (covered, bytes, core.log.bytes_after(covered))
 }
 
-fn usable(witness: &SnapshotAdvice) -> u64 {
-    witness.space_bytes.saturating_sub(ROOM_LEFT)
+fn usable(space: u64) -> u64 {
+    space.saturating_sub(ROOM_LEFT)
 }
 
-fn allowance(core: &Core, witness: &SnapshotAdvice) -> Option<u64> {
+fn allowance(core: &Core, space: u64) -> Option<u64> {
     let (_, bytes, tail) = own_snapshot(core);
-    allowance_of(usable(witness), bytes, tail, core.config.segment_bytes)
+    allowance_of(usable(space), bytes, tail, core.config.segment_bytes)
 }
 
 /// Returns whether a witness's `log` has used half of its allowance.
@@ -64,10 +68,19 @@ fn is_half_used(log: u64, space: u64, snapshot: u64, tail: u64, segment: u64) ->
     allowance_of(space, snapshot, tail.max(log), segment).is_some_and(|it| log >= it / 2)
 }
 
-pub(super) fn needs_snapshot(core: &Core, witness: &SnapshotAdvice) -> bool {
+/// Returns the witness's space or share, whichever is the smallest that calls for a snapshot.
+fn short_space(core: &Core, witness: &SnapshotAdvice) -> Option<u64> {
     let (_, bytes, tail) = own_snapshot(core);
-    let (space, segment) = (usable(witness), core.config.segment_bytes);
-    is_half_used(witness.log_bytes, space, bytes, tail, segment)
+    let (log, segment) = (witness.log_bytes, core.config.segment_bytes);
+    let share = (log >= bytes / SHARE_LOG_DIVISOR).then_some(witness.share_bytes);
+    share
+        .into_iter()
+        .chain([witness.space_bytes])
+        .find(|it| is_half_used(log, usable(*it), bytes, tail, segment))
+}
+
+pub(super) fn needs_snapshot(core: &Core, witness: &SnapshotAdvice) -> bool {
+    short_space(core, witness).is_some()
 }
 
 /// Returns whether the witnesses keep more than a segment of log for a data voter.
@@ -85,8 +98,8 @@ async fn ask(core: Arc<Core>, is_holding: bool) -> Vec<SnapshotAdvice> {
     let answers = ask_all(&core, &mut Peer::all(&core, Role::Witness)).await;
     let (covered, _, tail) = own_snapshot(&core);
     let is_wanted = answers.iter().any(|witness| {
-        let pays = allowance(&core, witness).is_some_and(|it| tail >= it / GAIN_DIVISOR);
-        needs_snapshot(&core, witness) && (pays || is_holding)
+        let pays = |space| allowance(&core, space).is_some_and(|it| tail >= it / GAIN_DIVISOR);
+        short_space(&core, witness).is_some_and(|it| pays(it) || is_holding)
     });
     if is_wanted && !was_sending && !is_sending() {
         let holds = &core.compaction.pressure.holds_for_witness;
@@ -138,7 +151,8 @@ impl WitnessRoom {
         }
         let since = self.logged - self.answered_at;
         self.answers.iter().any(|witness| {
-            allowance(core, witness).is_some_and(|it| witness.stored_log_bytes + since >= it)
+            allowance(core, witness.space_bytes)
+                .is_some_and(|it| witness.stored_log_bytes + since >= it)
         })
     }
 }

@@ -30,22 +30,27 @@ fn share_of(own: Claim, others: impl Iterator<Item = Claim>, free_bytes: u64) ->
     available.min(share.try_into().unwrap_or(u64::MAX))
 }
 
-/// Records the size of the leader's snapshot. Returns the space that the shard may take, including
-/// its files, or 0 if that is unknown. `groups` are all groups of this node.
-pub async fn space_share(core: &Arc<Core>, snapshot_bytes: u64, groups: &[Arc<Core>]) -> u64 {
+/// Records the size of the leader's snapshot. Returns the shard's files plus the free space, and its
+/// share of that, or zeros if they are unknown. `groups` are all groups of this node.
+pub async fn space_and_share(
+    core: &Arc<Core>,
+    snapshot_bytes: u64,
+    groups: &[Arc<Core>],
+) -> (u64, u64) {
     let (used_bytes, free_bytes) = used_and_free(core).await;
     // A shard without a snapshot still needs room for its log.
     let weight = snapshot_bytes.saturating_add(core.config.segment_bytes);
     let own = Claim { weight, used_bytes };
     *lock(&core.compaction.claim) = own;
     if free_bytes == 0 {
-        return 0;
+        return (0, 0);
     }
     let others = groups
         .iter()
         .filter(|it| !Arc::ptr_eq(it, core) && has_absent_voter(it));
     let claims = others.map(|it| *lock(&it.compaction.claim));
-    share_of(own, claims, free_bytes)
+    let space = free_bytes.saturating_add(used_bytes);
+    (space, share_of(own, claims, free_bytes))
 }
 
 #[cfg(test)]
