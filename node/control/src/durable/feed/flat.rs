@@ -69,10 +69,12 @@ impl Cursor {
             if self.end >= until {
                 return Ok(());
             }
-            let Some(piece) = self.file.poll()? else {
+            let Some(mut piece) = self.file.poll()? else {
                 self.needs_input = true;
                 return Ok(());
             };
+            // Only the length is charged, so spare capacity would count as data.
+            piece.shrink_to_fit();
             self.end += piece.len() as u64;
             self.pieces.push_back(piece);
         }
