@@ -163,6 +163,11 @@ impl Client {
         Ok(&self.reply)
     }
 
+    /// Returns the memory that is allocated for the reply that has begun to arrive.
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.reply.capacity()
+    }
+
     async fn read_header(&mut self) -> Result<(), Failure> {
         let (mut line, mut limited) = (Vec::new(), (&mut self.stream).take(LINE_BYTES_MAX));
         within(self.timeout, limited.read_until(b'\n', &mut line)).await?;

@@ -6,6 +6,8 @@ use super::{Client, Failure, Link, POLL, RETRY, slots};
 use crate::durable::feed::FETCH_WINDOW;
 use crate::sync_files::Pieces;
 use futures_util::future::try_join;
+use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::Charge;
 use holdfast_executor::persistence::{LoadRequest, RdbIn};
 use holdfast_executor::replication::replica::Taken;
 use holdfast_executor::requests::{BeginCopy, CopyPiece};
@@ -49,6 +51,7 @@ pub(super) async fn run(
     let download = Download {
         snapshot: &snapshot,
         pieces,
+        charge: link.executor.read(Executor::export_charge).await?,
         offset: 0,
     };
     try_join(download.run(link, address), log(link, session, input)).await?;
@@ -80,6 +83,8 @@ async fn pin(link: &Link, address: &str) -> Result<Snapshot, Failure> {
 struct Download<'a> {
     snapshot: &'a Snapshot,
     pieces: Pieces,
+    /// Covers the pieces that wait for the decoder.
+    charge: Charge,
     /// How much the decoder has received.
     offset: u64,
 }
@@ -130,6 +135,8 @@ impl Download<'_> {
             // After a short reply from a slow, tiered source, the later ones leave a gap.
             let is_short = (piece.len() as u64) < FETCH_BYTES;
             self.offset += piece.len() as u64;
+            let queued = self.pieces.max_capacity() - self.pieces.capacity();
+            self.charge.resize((queued + 1) * FETCH_BYTES as usize);
             // A decoder that stops reports its own error.
             if self.pieces.send(piece.into()).await.is_err() || (is_short && in_flight > 0) {
                 return Ok(());

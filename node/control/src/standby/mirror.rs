@@ -4,6 +4,8 @@
 use super::client::DATA_TIMEOUT;
 use super::{Client, Failure, Link, POLL, RETRY, copy, slots};
 use futures_util::future::try_join;
+use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::Charge;
 use holdfast_executor::requests::{BeginMirror, MirrorRecords};
 use holdfast_executor::standby::mirror::{MirrorError, Mirrored, Records};
 use holdfast_feed::{Batch, FeedError, LogInfo, Position, READ_BYTES_MAX, Read, Request, Start};
@@ -76,17 +78,18 @@ async fn session(link: &Link, address: &str) -> Result<(), Failure> {
     let (mut client, _) = link.connect_to(address).await?;
     client.timeout = DATA_TIMEOUT;
     let mismatch = compare_modes(link, &mut client).await?;
+    let charge = link.executor.read(Executor::export_charge).await?;
     let (sender, mut batches) = mpsc::channel(1);
     // What has arrived is applied even if the connection fails.
     let reading = async {
         tokio::select! {
             biased;
             _ = contact.changed() => Ok(Ok(())),
-            result = read(client, position, sender) => Ok(result),
+            result = read(client, position, &charge, sender) => Ok(result),
         }
     };
     let applying = async {
-        while let Some(mut batch) = batches.recv().await {
+        while let Some((mut batch, _charge)) = batches.recv().await {
             if injected("mirror_skips_record") && batch.records.len() > 10 {
                 batch.records.pop();
             }
@@ -110,11 +113,13 @@ async fn compare_modes(link: &Link, client: &mut Client) -> Result<Option<Proble
     }))
 }
 
-/// Reads until the end of the log of a node that does not lead.
+/// Reads until the end of the log of a node that does not lead. Each batch is charged to the
+/// account of `account`.
 async fn read(
     mut client: Client,
     from: Position,
-    batches: mpsc::Sender<Batch>,
+    account: &Charge,
+    batches: mpsc::Sender<(Batch, Charge)>,
 ) -> Result<(), Failure> {
     let request = |position| {
         Request::Read(Read {
@@ -129,12 +134,13 @@ async fn read(
         let due = Instant::now() + READ_INTERVAL;
         // With a backlog, the next request travels while this reply is still arriving.
         let ahead = Batch::continuation(client.peek(HEADER_BYTES).await?);
+        let charge = account.another(client.reply_bytes());
         if let Some(next) = ahead {
             client.send(&request(next)).await?;
         }
         let batch = Batch::decode(client.receive().await?)?;
         let (next, is_last) = (batch.next, !batch.has_more && batch.complete_ms.is_none());
-        permit.send(batch);
+        permit.send((batch, charge));
         if is_last {
             break;
         }

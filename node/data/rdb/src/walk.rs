@@ -107,6 +107,11 @@ impl Walker {
         self.buf.extend_from_slice(bytes);
     }
 
+    /// Returns the size of the input buffer.
+    pub fn memory_bytes(&self) -> usize {
+        self.buf.capacity()
+    }
+
     /// Returns the selected database.
     pub fn db(&self) -> u32 {
         self.state.db

@@ -6,7 +6,10 @@
 
 use crate::harness::cluster::NodeRef;
 use crate::harness::{Client, Cluster};
+use crate::log_reader::{call, info, pin};
 use crate::proxy::check;
+use crate::standby::{lone_server, succeed};
+use holdfast_feed::{FETCH_BYTES, Request, Which};
 use std::io::Write;
 
 const MIB: i64 = 1 << 20;
@@ -273,6 +276,51 @@ fn logs_and_links_are_not_data() {
         let node = cluster.primary();
         Cache::new(cluster, node).check(load);
     }
+}
+
+#[test]
+fn exports_of_cold_values_are_not_data() {
+    let (mut cluster, _) = lone_server();
+    let node = cluster.primary();
+    let mut cache = Cache::new(cluster, node);
+    cache.admin.ok("CONFIG SET ext-storage-enabled yes");
+    // The key file takes several reads.
+    let fill = b"for i = 1, 24000 do redis.call('SETRANGE', ('k'):rep(90) .. i, 999, 'x') end";
+    let admin = &mut cache.admin;
+    admin.try_call(&[b"EVAL", fill, b"0"]).expect("a reply");
+    cache.cluster.wait("cold values", |_| {
+        admin.run("DEBUG EXT-STORAGE SPILL");
+        let cold = admin.info("ext_storage", "ext_storage_cold_keys");
+        cold.as_deref() == Some("24001")
+    });
+    let last = info(admin).last.index;
+    let id = pin(admin, Which::Since(last)).id;
+    call(admin, Request::Release { id }).expect("released");
+    cache.check(("open exports", |it| {
+        for _ in 0..2 {
+            let (id, offset) = (pin(&mut it.admin, Which::Latest).id, 10 * FETCH_BYTES);
+            let piece = call(&mut it.admin, Request::Fetch { id, offset });
+            assert!(!piece.expect("a piece").is_empty());
+        }
+    }));
+}
+
+#[test]
+fn records_that_a_standby_has_yet_to_apply_are_not_data() {
+    let ((mut source, from), (mut cluster, to)) = (lone_server(), lone_server());
+    succeed(&format!("create --from {from} --to {to}"));
+    let (writer, node) = (source.primary(), cluster.primary());
+    let mut cache = Cache {
+        admin: cluster.client(node),
+        cluster,
+        node,
+        held: vec![source.client(writer)],
+    };
+    cache.check(("a batch", |it| {
+        it.admin.ok("CLIENT PAUSE 600000 WRITE");
+        let reply = it.held[0].try_call(&[b"SET", b"large", &vec![b'x'; 7_000_000]]);
+        assert!(reply.expect("a reply").is_ok());
+    }));
 }
 
 #[test]

@@ -33,7 +33,7 @@ fn fail(line: &str, reason: &str) {
 }
 
 /// Starts a durable server of one node, and returns it with its port.
-fn lone_server() -> (Cluster, u16) {
+pub fn lone_server() -> (Cluster, u16) {
     let mut site = Cluster::new();
     let node = site.add_node(&["cluster-enabled no", "durability quorum"]);
     let port = site.port(node);

@@ -11,6 +11,7 @@ use holdfast_engine::tier::SegmentInfo;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::Charge;
 use holdfast_feed::{FETCH_BYTES, FeedError};
+use holdfast_heap::block_bytes;
 use holdfast_raft_log::{SnapshotInfo, spawn};
 use holdfast_store::flatten::{KeyFile, Source};
 use std::collections::{BTreeSet, VecDeque};
@@ -19,6 +20,9 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+
+/// Covers what one step holds besides the window: its input, a span and the growing output.
+const STEP_BYTES: usize = 4 * FETCH_BYTES as usize;
 
 /// The state of one pinned key file.
 pub struct Flat {
@@ -47,12 +51,21 @@ struct Cursor {
     fed: u64,
     needs_input: bool,
     /// The output from `start` to `end`.
-    pieces: VecDeque<Vec<u8>>,
+    pieces: VecDeque<Box<[u8]>>,
+    /// The memory that those take.
+    piece_bytes: usize,
     start: u64,
     end: u64,
 }
 
 impl Cursor {
+    /// Charges what the cursor holds, plus `step_bytes`.
+    fn recharge(&mut self, step_bytes: usize) {
+        let window = self.piece_bytes + self.pieces.capacity() * size_of::<Box<[u8]>>();
+        self.charge
+            .resize(self.file.memory_bytes() + window + step_bytes);
+    }
+
     /// Produces about one reply's worth of output, and drops what precedes the window.
     fn advance(&mut self, offset: u64) -> io::Result<()> {
         let until = self.end.min(offset) + FETCH_BYTES;
@@ -62,26 +75,26 @@ impl Cursor {
                 && self.start + len <= kept
             {
                 self.start += len;
+                self.piece_bytes -= block_bytes(len as usize);
                 self.pieces.pop_front();
             }
-            self.charge
-                .resize(self.file.memory_bytes() + (self.end - self.start) as usize);
+            self.recharge(STEP_BYTES);
             if self.end >= until {
                 return Ok(());
             }
-            let Some(mut piece) = self.file.poll()? else {
+            let Some(piece) = self.file.poll()? else {
                 self.needs_input = true;
                 return Ok(());
             };
-            // Only the length is charged, so spare capacity would count as data.
-            piece.shrink_to_fit();
             self.end += piece.len() as u64;
-            self.pieces.push_back(piece);
+            self.piece_bytes += block_bytes(piece.len());
+            self.pieces.push_back(piece.into_boxed_slice());
         }
     }
 
     fn copy(&self, offset: u64) -> Vec<u8> {
-        let (mut out, mut skip) = (Vec::new(), (offset - self.start) as usize);
+        let mut out = Vec::with_capacity((self.end - offset).min(FETCH_BYTES) as usize);
+        let mut skip = (offset - self.start) as usize;
         for piece in &self.pieces {
             let rest = piece.get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(piece.len());
@@ -133,7 +146,7 @@ impl Flat {
         let (mut file, mut fed, mut len) = (self.open(), 0, 0);
         let mut charge = new_charge(feed).await?;
         while !file.is_finished() {
-            charge.resize(file.memory_bytes());
+            charge.resize(file.memory_bytes() + STEP_BYTES);
             if Arc::strong_count(self) == 1 {
                 return Err(failed("it is no longer pinned"));
             }
@@ -164,6 +177,7 @@ impl Flat {
                 fed: 0,
                 needs_input: true,
                 pieces: VecDeque::new(),
+                piece_bytes: 0,
                 start: 0,
                 end: 0,
             },
@@ -173,9 +187,10 @@ impl Flat {
                 break;
             }
             if cursor.end < offset && began.elapsed() > WAIT {
-                *kept = Some(cursor);
+                kept.insert(cursor).recharge(0);
                 return Err(try_again("The snapshot is being read up to that offset"));
             }
+            cursor.recharge(STEP_BYTES);
             if std::mem::take(&mut cursor.needs_input) {
                 let input = feed.read_masked(&self.info, &self.mask, cursor.fed).await?;
                 cursor.fed += input.len() as u64;
@@ -190,6 +205,7 @@ impl Flat {
         if cursor.end > len || cursor.file.is_finished() != (cursor.end == len) {
             return Err(failed("its length differs from the announced one"));
         }
+        cursor.recharge(0);
         Ok(kept.insert(cursor).copy(offset))
     }
 }

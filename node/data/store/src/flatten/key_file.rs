@@ -74,9 +74,9 @@ impl KeyFile {
         }
     }
 
-    /// Returns the memory that the collected references take.
+    /// Returns the memory that the input and the collected references take.
     pub fn memory_bytes(&self) -> usize {
-        self.backlog.bytes()
+        self.walker.memory_bytes() + self.backlog.bytes()
     }
 
     pub fn is_finished(&self) -> bool {
