@@ -122,6 +122,15 @@ impl<'a> Input<'a> {
         }
     }
 
+    /// Fails if one step has decompressed more `bytes` than twice a lowered [`Input::string_max`],
+    /// which is half of the free memory.
+    pub fn check_room(&self, bytes: u64) -> Result<(), Stop> {
+        match self.string_max < crate::reader::STRING_BYTES_MAX {
+            true => self.string_length(bytes / 2).map(drop),
+            false => Ok(()),
+        }
+    }
+
     /// Reads a string in any encoding without allocating a new buffer. A compressed string is
     /// decompressed into `unpacked`.
     #[inline(always)]

@@ -121,6 +121,12 @@ pub(crate) fn item_header(input: &mut Input<'_>) -> Result<(Skipped, usize), Sto
     })
 }
 
+/// Returns the decompressed length of the next item, if it is a compressed string.
+fn unpacked_len(mut input: Input<'_>) -> Option<u64> {
+    input.length().ok().filter(|it| *it == op::STRING)?;
+    input.string_header().ok()?.1
+}
+
 /// Reads an opcode and, if it denotes an unsigned integer, skips the integer. Returns whether it
 /// did.
 pub(crate) fn skip_integer(input: &mut Input<'_>) -> Result<bool, Stop> {
@@ -160,13 +166,15 @@ impl ModuleDecoder {
 
     /// Consumes the items in `input`. Returns the value once the end marker is reached.
     pub fn step(&mut self, input: &mut Input<'_>) -> Result<Option<Value>, Stop> {
-        let start = input.at;
+        let (start, mut unpacked) = (input.at, 0u64);
         loop {
             // If the item stays incomplete, this exhausts the input, so no header is read below.
             let arrived = self.missing.min(input.bytes.len() - input.at);
             self.missing -= arrived;
             input.at += arrived;
             let consumed = &input.bytes[start..input.at];
+            unpacked = unpacked.saturating_add(unpacked_len(Input { ..*input }).unwrap_or(0));
+            input.check_room(unpacked)?;
             match item_header(input) {
                 Ok((Skipped::End, _)) => return self.load(consumed, input.string_max).map(Some),
                 Ok((Skipped::Zero | Skipped::Item, len)) => self.missing = len,

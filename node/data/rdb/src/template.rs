@@ -8,7 +8,7 @@
 //! other values    | template id (only in a file) | value … |
 //! ```
 
-use crate::decode::{DUPLICATE_FIELD, Input, Stop, broken};
+use crate::decode::{DUPLICATE_FIELD, Input, Stop, TOO_LONG, broken};
 use crate::format::kind;
 use holdfast_engine::types::hash_value::{ALL_FIELDS, FieldSet, FieldTtl};
 use holdfast_engine::types::listpack::Listpack;
@@ -20,8 +20,36 @@ type Names = Arc<[Vec<u8>]>;
 /// The templates that a file has declared, by id.
 pub(crate) type Templates = BTreeMap<u64, Names>;
 
+/// The memory that a name takes besides its bytes, including its share of a growing vector.
+const NAME_BYTES: usize = 64;
+
+/// Collects the names of one template. They are decoded in one step, so together they must respect
+/// the limit of one string.
+fn collect_names(
+    names: impl Iterator<Item = Result<Vec<u8>, Stop>>,
+    bytes_max: usize,
+) -> Result<Names, Stop> {
+    let mut bytes = 0;
+    let limit = |name: Result<Vec<u8>, Stop>| {
+        bytes += name.as_ref().map_or(0, |it| it.len() + NAME_BYTES);
+        match bytes <= bytes_max {
+            true => name,
+            false => Err(Stop::Bad(format!(
+                "hash template {TOO_LONG} of {bytes_max}"
+            ))),
+        }
+    };
+    names.map(limit).collect()
+}
+
 pub(crate) fn read_names(input: &mut Input<'_>) -> Result<Names, Stop> {
-    (0..input.length()?).map(|_| input.string()).collect()
+    let (count, bytes_max) = (input.length()?, input.string_max);
+    collect_names((0..count).map(|_| input.string()), bytes_max)
+}
+
+fn read_packed_names(input: &mut Input<'_>) -> Result<Names, Stop> {
+    let pack = read_listpack(input)?;
+    collect_names(pack.iter().map(|it| Ok(it.to_vec())), input.string_max)
 }
 
 fn read_listpack(input: &mut Input<'_>) -> Result<Listpack, Stop> {
@@ -39,7 +67,7 @@ impl TemplateDecoder {
     pub fn start(kind: u8, input: &mut Input<'_>, templates: &Templates) -> Result<Self, Stop> {
         let own_names = match kind {
             kind::HASH_TEMPLATE_LISTPACK | kind::HASH_TEMPLATE => Some(match input.length()? {
-                0 => read_listpack(input)?.iter().map(|it| it.to_vec()).collect(),
+                0 => read_packed_names(input)?,
                 1 => read_names(input)?,
                 _ => return Err("hash template of unknown kind".into()),
             }),

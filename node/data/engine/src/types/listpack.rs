@@ -628,7 +628,8 @@ impl Listpack {
 
     /// Returns `true` if there is a duplicate among every `stride`-th element.
     pub fn has_duplicates(&self, stride: usize) -> bool {
-        let mut seen = ElemSet::with_capacity(self.len().div_ceil(stride));
+        // A small payload can decompress to millions of equal elements.
+        let mut seen = ElemSet::with_capacity(self.len().div_ceil(stride).min(1 << 16));
         !self
             .iter()
             .step_by(stride)

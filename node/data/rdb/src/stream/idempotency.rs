@@ -98,6 +98,8 @@ pub(super) struct RecordDecoder {
     producers_left: u64,
     producer: Vec<u8>,
     records_left: u64,
+    /// The decompressed length of all producers and tokens so far.
+    text_bytes: u64,
 }
 
 impl RecordDecoder {
@@ -114,9 +116,11 @@ impl RecordDecoder {
             let (token, id) = (input.string()?, id(input)?);
             state.insert(&self.producer, Token::new(&token), id);
             self.records_left -= 1;
+            self.text_bytes += token.len() as u64;
         } else if self.producers_left > 0 {
             (self.producer, self.records_left) = (input.string()?, input.length()?);
             self.producers_left -= 1;
+            self.text_bytes += self.producer.len() as u64;
         } else {
             (state.added, state.duplicates) = (input.length()?, input.length()?);
             return Ok(true);
@@ -139,6 +143,7 @@ impl RecordDecoder {
             at: 0,
             string_max: input.string_max,
         };
+        let before = self.text_bytes;
         loop {
             match (self.item(&mut items), items.at == bytes.len()) {
                 (Ok(is_last), true) => return Ok(is_last),
@@ -146,6 +151,7 @@ impl RecordDecoder {
                 (Ok(true) | Err(Stop::More(_)), _) => return Err(MALFORMED.into()),
                 (Err(bad), _) => return Err(bad),
             }
+            input.check_room(self.text_bytes - before)?;
         }
     }
 }

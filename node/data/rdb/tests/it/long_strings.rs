@@ -2,9 +2,9 @@
 
 use holdfast_engine::lzf::Compressor;
 use holdfast_engine::types::TypeLimits;
-use holdfast_engine::{Rng, Value};
+use holdfast_engine::{BadPayload, Rng, Value, ValueCodec};
 use holdfast_example_type as _;
-use holdfast_rdb::{DumpCodec, Event, RdbError, RdbReader};
+use holdfast_rdb::{DumpCodec, Event, RdbError, RdbReader, crc64};
 
 /// Returns compressible bytes, with whole pages of zeros among them.
 fn content(len: usize) -> Vec<u8> {
@@ -103,4 +103,38 @@ fn false_lengths_and_duplicate_fields_are_errors() {
     let twice = [&b"\x02\x01a\x01x\x01a"[..], &plain].concat();
     let error = read(4, &twice, 4099).unwrap_err();
     assert_eq!(error.reason, "Duplicate hash fields detected");
+}
+
+#[test]
+fn the_compressed_strings_of_one_step_must_fit_into_memory_together() {
+    let string = |n: u8| encodings(&[n; 1000], 1000)[1].clone();
+    let items = (0..50).flat_map(|n| [b"\x05", &string(n)[..]].concat());
+    let module = b"\x07\x81\x86\x89\x5d\xb6\xb6\xa2\x94\x01".iter().copied();
+    let module = Vec::from_iter(module.chain(items).chain([0]));
+    // An empty stream, and the 50 tokens of one producer.
+    let tokens = (0..50).flat_map(|n| [string(n), vec![1, n]].concat());
+    let field = [
+        b"\x3c\x3c\x01\x01p\x32",
+        &Vec::from_iter(tokens)[..],
+        b"\0\0",
+    ]
+    .concat();
+    let head = [
+        &[21][..],
+        &[0; 9],
+        b"\x81",
+        &[0; 8],
+        b"\xfa\x0dholdfast-idmp",
+    ]
+    .concat();
+    let stream = [head, length(field.len()), field].concat();
+    for body in [module, stream] {
+        let mut payload = [&body[..], &11u16.to_le_bytes()].concat();
+        payload.extend(crc64(&payload).to_le_bytes());
+        let lacks_room = |room| {
+            let result = DumpCodec::default().load_within(&payload, &move || room);
+            matches!(result, Err(BadPayload::NoMemory))
+        };
+        assert!(lacks_room(20_000) && !lacks_room(60_000), "{}", body[0]);
+    }
 }

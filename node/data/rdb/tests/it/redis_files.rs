@@ -2,7 +2,7 @@
 
 use holdfast_engine::types::hash_value::NO_EXPIRY;
 use holdfast_engine::types::listpack::{Elem, Listpack};
-use holdfast_engine::{Mode, TypeLimits, Value};
+use holdfast_engine::{BadPayload, Mode, TypeLimits, Value, ValueCodec};
 use holdfast_rdb::{DumpCodec, Event, Fault, RdbError, RdbReader, RdbVersion, ReadOptions, crc64};
 
 use crate::common::{Pair, execute};
@@ -112,7 +112,11 @@ fn listpack(words: &str) -> Vec<u8> {
     words
         .split(' ')
         .for_each(|it| pack.push_back(it.as_bytes()));
-    [&[pack.byte_len() as u8], pack.as_bytes()].concat()
+    let len = match pack.byte_len() as u8 {
+        len @ ..64 => vec![len],
+        len => vec![0x40, len],
+    };
+    [&len, pack.as_bytes()].concat()
 }
 
 /// A file of Redis 8.10 with template 7, and a hash in each encoding that refers to it.
@@ -158,6 +162,19 @@ fn hashes_with_templates_load_as_ordinary_ones() {
         &[b"\x1d", &packed_names[..], &listpack("7 1 x y")].concat(),
     ] {
         assert!(DumpCodec::default().decode(&payload(body, 15)).is_err());
+    }
+}
+
+#[test]
+fn the_names_of_a_template_must_fit_into_memory_together() {
+    let names = Vec::from_iter((0..50).map(|n| format!("{n:02}")));
+    let packed = [b"\0", &listpack(&names.join(" "))[..]].concat();
+    let listed = format!("\x01\x32\x02{}", names.join("\x02"));
+    for names in [&packed[..], listed.as_bytes()] {
+        let payload = payload(&[b"\x1f", names, &b"\x01x".repeat(50)].concat(), 15);
+        let load = |room| DumpCodec::default().load_within(&payload, &move || room);
+        assert!(load(10_000).is_ok());
+        assert!(matches!(load(2000), Err(BadPayload::NoMemory)));
     }
 }
 
