@@ -206,6 +206,8 @@ fn move_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return DONE;
     }
     let from = (call.db, place, key);
+    let old = in_db(call, db, |call| engine.overwritten_type(call, key));
+    let new = engine.overwritten_type(call, key);
     in_db(call, db, |call| {
         if is_taken {
             engine.delete(call, key);
@@ -221,6 +223,9 @@ fn move_(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     call.modified(key, 1);
     call.notify(EventClass::GENERIC, "move_from", key);
     call.fx.notify(EventClass::GENERIC, "move_to", db, key);
+    if let Some(new) = new {
+        in_db(call, db, |call| call.notify_overwritten(key, old, new));
+    }
     call.reply_int(1);
     DONE
 }

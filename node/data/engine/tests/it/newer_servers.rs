@@ -1,7 +1,7 @@
 //! The commands and options of Redis 8.10 and Valkey 9.2. No package has those servers, so the
 //! replies follow their documentation.
 
-use holdfast_engine::Rng;
+use holdfast_engine::{EventClass, Rng};
 use holdfast_fixtures::Node;
 use holdfast_resp::reply::{self, Reply};
 use holdfast_testkit::valkey::Valkey;
@@ -32,6 +32,26 @@ fn sets_are_counted_and_missing_keys_are_distinguished() {
         ZRANGESTORE d z 0 -1 XX => (error) ERR syntax error
         "#,
     );
+}
+
+#[test]
+fn a_move_reports_the_value_that_it_replaces() {
+    for (existing, expected) in [
+        ("PING", &[][..]),
+        ("SET k old", &[(1, "overwritten")]),
+        ("RPUSH k old", &[(1, "overwritten"), (1, "type_changed")]),
+    ] {
+        let mut node = Node::new(false, 1);
+        node.db = 1;
+        node.run(existing);
+        node.db = 0;
+        node.run("SET k new");
+        node.fx.set_wanted_events(EventClass::parse("Koc").unwrap());
+        assert_eq!(node.run("MOVE k 1 REPLACE"), "1");
+        let events = node.fx.take_events();
+        let events = Vec::from_iter(events.iter().map(|(db, name, _)| (db, name)));
+        assert_eq!(events, expected, "{existing}");
+    }
 }
 
 #[test]
