@@ -189,7 +189,7 @@ pub fn parse_ranges<'a>(call: &Call<'a>, name: &str) -> Result<Ranges<'a>, CmdEr
     let excludes_empty = find(&words[..filter], "EXCLUDEEMPTY").is_some();
     if excludes_empty && groups.is_some() {
         return Err(CmdError::Static(
-            "ERR TSDB: EXCLUDEEMPTY cannot be used with GROUPBY",
+            "ERR TSDB: EXCLUDEEMPTY is not allowed with GROUPBY",
         ));
     }
     Ok(Ranges {

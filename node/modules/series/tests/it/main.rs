@@ -268,7 +268,7 @@ fn groups() {
         TS.MRANGE - + FILTER host=(x,y) GROUPBY host REDUCE max => [[\"host=x\" [] [[1 3] [2 5]]] [\"host=y\" [] [[2 9]]]]
         TS.MREVRANGE - + WITHLABELS COUNT 1 FILTER host=x GROUPBY host REDUCE sum => [[\"host=x\" [[\"host\" \"x\"] [\"__reducer__\" \"sum\"] [\"__source__\" \"a,b\"]] [[2 5]]]]
         TS.MRANGE 2 + EXCLUDEEMPTY FILTER host=x => [[\"b\" [] [[2 5]]]]
-        TS.MRANGE - + EXCLUDEEMPTY FILTER host=x GROUPBY host REDUCE max => (error) ERR TSDB: EXCLUDEEMPTY cannot be used with GROUPBY
+        TS.MRANGE - + EXCLUDEEMPTY FILTER host=x GROUPBY host REDUCE max => (error) ERR TSDB: EXCLUDEEMPTY is not allowed with GROUPBY
         TS.MRANGE - + FILTER host=x GROUPBY host REDUCE last => (error) ERR TSDB: Invalid reducer type",
     );
 }
