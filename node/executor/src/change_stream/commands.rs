@@ -10,16 +10,20 @@ pub(crate) fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (journal, logins) = (&ex.core.shard.journal, ex.access.shared_logins());
     let user = ex.access.users.get(ex.core.conns[id].auth.user());
     let is_link = ex.core.is_standby_link(id);
+    let request = Request::parse(&argv[2..]);
     let refusal = if !is_link && user.is_none_or(|user| logins.of(user.name()).is_none()) {
         Some("NOPERM The log reveals all keys, so this user also needs permission for PSYNC")
     } else if !ex.core.settings.mode.is_durable() || ex.core.config.yes("witness") {
         Some("NOLOG Only a data node with 'durability quorum' has a log to read")
+    } else if matches!(request, Ok(Request::Release { .. })) {
+        // A reader that is refused gives up its pin, which would otherwise hold files for minutes.
+        None
     } else if ex.core.is_standby_incomplete() {
         Some(crate::texts::STANDBY_LOADING)
     } else {
         journal.refusal(false)
     };
-    match (refusal, Request::parse(&argv[2..])) {
+    match (refusal, request) {
         (Some(error), _) => ex.core.reply_error(id, error),
         (None, Err(error)) => ex.core.reply_error(id, &error.to_string()),
         (None, Ok(Request::Ack { name, .. } | Request::Forget { name }))

@@ -270,6 +270,7 @@ fn a_reset_deletes_data_only_on_request() {
     for line in ["GET k\n", "BGSAVE\n", "SYNC\n", "HOLDFAST LOG SNAPSHOT\n"] {
         assert!(site.run(line).starts_with("-LOADING"), "{line}");
     }
+    assert_eq!(site.run("HOLDFAST LOG RELEASE 1\n"), "", "passed on");
 }
 
 #[test]

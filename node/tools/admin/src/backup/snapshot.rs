@@ -47,7 +47,7 @@ impl<'a> Pinned<'a> {
         let seconds = context.control.memory_bytes.load(SeqCst) / WRITE_BYTES_PER_SECOND_MIN;
         let due = Instant::now() + WRITE_TIME_MIN + Duration::from_secs(seconds);
         let mut retries = RetryLog::new(context.name());
-        let mut snapshot = loop {
+        let snapshot = loop {
             match client.snapshot(which) {
                 Err(error @ LogError::Feed(FeedError::TryAgain(_)))
                     if due.elapsed() < OVERDUE_TIMEOUT && client.info()?.is_primary =>
@@ -61,16 +61,17 @@ impl<'a> Pinned<'a> {
                 result => break result?,
             }
         };
-        // A time in the future comes from a clock that has since been corrected.
-        let now_ms = client.info()?.now_ms;
-        snapshot.time_ms = snapshot.time_ms.map(|ms| ms.min(now_ms));
-        Ok(Pinned {
+        let mut it = Pinned {
             snapshot,
-            now_ms,
+            now_ms: info.now_ms,
             session,
             client,
             _permit: permit,
-        })
+        };
+        // A time in the future comes from a clock that has since been corrected.
+        it.now_ms = it.client.info()?.now_ms;
+        it.snapshot.time_ms = it.snapshot.time_ms.map(|ms| ms.min(it.now_ms));
+        Ok(it)
     }
 
     pub fn copy(mut self, chain: u64, cancel: &Flag) -> Result<(Snapshot, Object), Error> {
