@@ -93,6 +93,7 @@ impl Download<'_> {
     async fn run(mut self, link: &Link, address: &str) -> Result<(), Failure> {
         let mut progress = (0, Instant::now());
         while self.offset < self.snapshot.len && !self.pieces.is_closed() {
+            self.recharge();
             let result = async { self.fetch(link.connect_to(address).await?.0).await }.await;
             if self.offset > progress.0 {
                 progress = (self.offset, Instant::now());
@@ -109,6 +110,11 @@ impl Download<'_> {
             }
         }
         Ok(())
+    }
+
+    fn recharge(&mut self) {
+        let queued = self.pieces.max_capacity() - self.pieces.capacity();
+        self.charge.resize((queued + 1) * FETCH_BYTES as usize);
     }
 
     /// Fetches as much as is possible on one connection.
@@ -135,8 +141,7 @@ impl Download<'_> {
             // After a short reply from a slow, tiered source, the later ones leave a gap.
             let is_short = (piece.len() as u64) < FETCH_BYTES;
             self.offset += piece.len() as u64;
-            let queued = self.pieces.max_capacity() - self.pieces.capacity();
-            self.charge.resize((queued + 1) * FETCH_BYTES as usize);
+            self.recharge();
             // A decoder that stops reports its own error.
             if self.pieces.send(piece.into()).await.is_err() || (is_short && in_flight > 0) {
                 return Ok(());
