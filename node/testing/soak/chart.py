@@ -9,7 +9,8 @@ from .samples import Points, Samples, duration_s, quantile
 TITLES = {
     "memory_mib": "Resident memory (MiB)",
     "descriptors": "File descriptors",
-    "disk_mib": "Disk use (MiB)",
+    "disk_mib": "Disk use without the log (MiB)",
+    "log_mib": "Log (MiB)",
     "median_ms": "Median round trip (ms)",
     "slowest_ms": "Slowest round trip, including faults (ms)",
     "lag_s": "Lag of the standby (s)",

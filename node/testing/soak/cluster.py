@@ -25,6 +25,10 @@ DIRECTIVES = {
 LOG_MIB_MIN, RATE_PER_LOG_MIB = 2, 100
 
 
+def log_target_mib(rate: int) -> int:
+    return max(LOG_MIB_MIN, rate // RATE_PER_LOG_MIB)
+
+
 @dataclass(frozen=True)
 class Setup:
     ports: range
@@ -84,8 +88,7 @@ class Cluster:
         return host, _free_port(host, self.setup.ports)
 
     def _add_site(self, name: str, shard_names: str) -> Site:
-        log_mib = max(LOG_MIB_MIN, self.setup.rate // RATE_PER_LOG_MIB)
-        common = DIRECTIVES | {"raft-log-max-bytes": f"{log_mib}mb"}
+        common = DIRECTIVES | {"raft-log-max-bytes": f"{log_target_mib(self.setup.rate)}mb"}
         data = common | (tiering.DIRECTIVES if self.setup.is_tiered else {})
         shards = [
             Shard(

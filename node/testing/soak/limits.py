@@ -1,5 +1,6 @@
 """Checks the samples against fixed limits, which also catch what is excessive without growing."""
 
+from .cluster import log_target_mib
 from .growth import Verdict
 from .samples import Samples
 
@@ -10,6 +11,9 @@ CEILINGS = {
     # The longest outage is 20 s, and a link then needs time to reconnect and catch up.
     "lag_s": 60,
 }
+# A log's size depends on the node's role and readers, so it is not judged by its growth. With spare
+# disk space, it may take eight times its target, and one and a half snapshots.
+LOG_TARGETS_MAX, LOG_SNAPSHOTS_MIB = 8, 128
 
 
 def _mean_rate(samples: Samples) -> float:
@@ -23,7 +27,8 @@ def judge(samples: Samples, rate: int, has_standby: bool) -> tuple[Verdict, list
     is_complete = mean >= rate
     lines = [f"{mean:.0f} operations per second, of {rate}: {'ok' if is_complete else 'too few'}"]
     is_exceeded = False
-    for metric, ceiling in CEILINGS.items():
+    log_mib = LOG_TARGETS_MAX * log_target_mib(rate) + LOG_SNAPSHOTS_MIB
+    for metric, ceiling in (CEILINGS | {"log_mib": log_mib}).items():
         series = samples.get(metric, {})
         if values := [(it, subject) for subject, points in series.items() for _, it in points]:
             peak, subject = max(values)

@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -51,6 +51,20 @@ class Launcher:
 
 def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def count_descriptors(pid: int) -> int:
+    """Leaves out one descriptor for each existing log or tiering segment.
+
+    Their number follows the disk use, which has its own rules. A deleted file, and a second
+    descriptor for the same file, do count.
+    """
+    targets = []
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        with suppress(FileNotFoundError):
+            targets.append(os.readlink(f"/proc/{pid}/fd/{name}"))
+    segments = {it for it in targets if "/raft/" in it and it.endswith((".log", ".segment"))}
+    return len(targets) - len(segments)
 
 
 class Process:
@@ -108,7 +122,7 @@ class Process:
             return None
         try:
             resident = resident_bytes(child.pid)
-            descriptors = len(os.listdir(f"/proc/{child.pid}/fd"))
+            descriptors = count_descriptors(child.pid)
         except OSError:
             return None
         return (resident, descriptors) if resident else None

@@ -2,6 +2,7 @@
 
 import csv
 import os
+import re
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -18,6 +19,7 @@ INTERVAL_S = 5
 # A paused or isolated node must not delay the samples.
 INFO_TIMEOUT_S = 0.5
 MIB = 1 << 20
+LOG_FILE = re.compile(r"[0-9a-f]{16}\.log")
 
 # Pairs of seconds since the start and value.
 Points: TypeAlias = list[tuple[float, float]]
@@ -35,13 +37,18 @@ def duration_s(samples: Samples) -> float:
     return max((points[-1][0] for it in samples.values() for points in it.values()), default=0)
 
 
-def _disk_bytes(directory: Path) -> int:
-    total = 0
+def disk_bytes(directory: Path) -> tuple[int, int]:
+    """Returns the space that the log takes, and the space of all other files."""
+    log = other = 0
     for parent, directories, files in os.walk(directory):
         for name in directories + files:
             with suppress(FileNotFoundError):
-                total += os.stat(os.path.join(parent, name)).st_blocks * 512
-    return total
+                size = os.stat(os.path.join(parent, name)).st_blocks * 512
+                if LOG_FILE.fullmatch(name):
+                    log += size
+                else:
+                    other += size
+    return log, other
 
 
 def _resources(process: Process) -> Iterator[Row]:
@@ -50,10 +57,10 @@ def _resources(process: Process) -> Iterator[Row]:
         yield "memory_mib", process.name, usage[0] / MIB
         yield "descriptors", process.name, usage[1]
     if process.directory.exists():
-        yield "disk_mib", process.name, _disk_bytes(process.directory) / MIB
-    # The log is larger than the segments, and could hide their growth.
-    if segments := list(process.directory.glob("raft/*/attachments")):
-        yield "disk_mib", f"{process.name}/cold", sum(map(_disk_bytes, segments)) / MIB
+        log, other = disk_bytes(process.directory)
+        yield "disk_mib", process.name, other / MIB
+        if log and (process.directory / "raft").exists():
+            yield "log_mib", process.name, log / MIB
 
 
 def _latencies(traffic: Traffic) -> Iterator[Row]:

@@ -8,16 +8,17 @@ from soak.limits import CEILINGS, judge
 from soak.pace import Pace
 from soak.samples import Samples
 
+LIMITS = CEILINGS | {"log_mib": 288}
 GOOD: Samples = {
     "operations": {"clients": [(5, 100), (10, 20_000)]},
-    **{metric: {"node": [(5, 1), (10, 2)]} for metric in CEILINGS},
+    **{metric: {"node": [(5, 1), (10, 2)]} for metric in LIMITS},
 }
 
 
 class LimitsTest(unittest.TestCase):
     def test_one_sample_above_a_ceiling_fails(self) -> None:
         self.assertEqual(judge(GOOD, 2000, True)[0], Verdict.PASSED)
-        for metric, ceiling in CEILINGS.items():
+        for metric, ceiling in LIMITS.items():
             with self.subTest(metric):
                 samples = GOOD | {metric: {"a": [(5, 1)], "b": [(5, ceiling + 1), (10, 1)]}}
                 self.assertEqual(judge(samples, 2000, True)[0], Verdict.FAILED)
