@@ -9,7 +9,7 @@ from random import Random
 
 from . import workload
 from .failure import Failure
-from .model import State, Step, check, read_group, resolve
+from .model import State, Step, check, key, read_group, resolve
 from .pace import Pace
 from .process import Process
 from .resp import Connection
@@ -19,7 +19,7 @@ from .resp import Connection
 PIPELINE_BYTES = 1 << 19
 FILL_DEPTH = 32
 # Deeper pipelines work off a backlog with fewer commits, which take most of the CPU time.
-CATCH_UP_FACTOR = 4
+CATCH_UP_FACTOR = 16
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,13 @@ class Profile:
     next_step: Callable[[Random, str, State], Step] = workload.next_step
     # Creates a group's keys before the run.
     fill: Callable[[Random, str], Step] | None = None
+
+
+def _string_bytes(step: Step, state: State) -> int:
+    """Returns the size of the group's string before and after a step that uses it."""
+    if "string" not in step.changes and step.exchanges[0][0] != ("GET", key(step.group, "string")):
+        return 0
+    return sum(len(it.get("string") or b"") for it in (state, step.changes))
 
 
 class Client:
@@ -87,7 +94,7 @@ class Client:
             group = self._rng.choice(list(states))
             step = self._profile.next_step(self._rng, group, states[group])
             steps.append(step)
-            size += len(states[group].get("string") or b"")
+            size += _string_bytes(step, states[group])
             states[group] = {**states[group], **step.changes}
             if size >= PIPELINE_BYTES:
                 break
