@@ -41,6 +41,8 @@ struct Seen {
     returns: Vec<Takeover>,
     /// For each config epoch, the machines that have owned slots under it.
     epochs: BTreeMap<u64, BTreeSet<usize>>,
+    /// The machines that owned slots in their last sample, and so vote in elections.
+    primaries: BTreeSet<usize>,
     /// For each shard, the machine that took over last and its epoch.
     leaders: BTreeMap<usize, (usize, u64)>,
 }
@@ -105,8 +107,9 @@ impl Looks {
 
     fn look(&self, machine: &Machine, executor: &mut Executor, known: Known) -> Known {
         let epoch = served_under(machine);
-        if let Some(epoch) = epoch {
-            self.note_epoch(epoch, machine.index);
+        match epoch {
+            Some(epoch) => self.note_epoch(epoch, machine.index),
+            None => _ = self.lock().primaries.remove(&machine.index),
         }
         let refused = executor.core.stats.unexpected_errors;
         if refused > known.refused {
@@ -200,15 +203,26 @@ impl Looks {
     }
 
     /// Checks that elections assign each epoch to only one node.
+    ///
+    /// As in Valkey, that holds only while each shard has one vote. A replaced primary votes until it
+    /// learns of its successor, so two candidates can then each have a majority. The bus resolves
+    /// that collision afterwards.
     fn note_epoch(&self, epoch: u64, machine: usize) {
-        let mut seen = self.lock();
+        let mut guard = self.lock();
+        let seen = &mut *guard;
+        seen.primaries.insert(machine);
         if !seen.has_begun || self.record.is_disrupted() {
             return;
         }
         let machines = seen.epochs.entry(epoch).or_default();
-        if machines.insert(machine) && machines.len() > 1 {
+        if !machines.insert(machine) || machines.len() == 1 {
+            return;
+        }
+        let mut shards = BTreeSet::new();
+        let mut voters = seen.primaries.difference(machines);
+        if voters.all(|it| shards.insert(it % self.shards)) {
             let text = format!("nodes {machines:?} own slots under the same epoch {epoch}");
-            drop(seen);
+            drop(guard);
             let now_us = self.since.elapsed().as_micros() as u64;
             self.record.problem(now_us, text);
         }
