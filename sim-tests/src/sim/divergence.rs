@@ -95,17 +95,27 @@ async fn diverge(
         world.machine(wrong).look(is_equal).await == Some(false)
     })
     .await?;
-    // The reply may take longer than the client waits.
-    clients
-        .tell(layout.addr(wrong), &["HOLDFAST", "RESYNC"])
-        .await;
-    for &machine in machines {
-        until(world, "repaired", async || {
-            world.machine(machine).look(is_equal).await == Some(true)
-        })
-        .await?;
+    let repair = async || {
+        // The reply may take longer than the client waits.
+        clients
+            .tell(layout.addr(wrong), &["HOLDFAST", "RESYNC"])
+            .await;
+        for &machine in machines {
+            until(world, "repaired", async || {
+                world.machine(machine).look(is_equal).await == Some(true)
+            })
+            .await?;
+        }
+        Ok(())
+    };
+    let leads = async || world.machine(wrong).look(|it| it.core.leads()).await == Some(true);
+    let was_replica = !leads().await;
+    let result = repair().await;
+    // A handover that was already under way can elect the node. The command must then be repeated.
+    match result.is_err() && was_replica && leads().await {
+        true => repair().await,
+        false => result,
     }
-    Ok(())
 }
 
 async fn until(
