@@ -8,18 +8,21 @@
 use crate::bus::BusNode;
 use crate::membership::id_files;
 use crate::reply::{encode, reply};
-use crate::settings::{Env, Settings};
+use crate::settings::Env;
 use crate::shared_settings::Replicator;
 use holdfast_cluster_bus::UpgradeStage::{self, Finalized, Installed, New, Old, Reversible};
 use holdfast_cluster_bus::{Bus, UpgradeStages};
 use holdfast_executor::mailbox::DeferredToken;
 use holdfast_ids::{NodeId, SLOTS};
+use holdfast_raft_log::disk::{self, Disk};
 use holdfast_raft_log::{Group, spawn};
 use holdfast_shard::entry::Level;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -47,6 +50,18 @@ pub(crate) struct Upgrade {
     steps: [Step; STEPS.len()],
     /// The clients that wait for the reply to `HOLDFAST FINALIZE`.
     requests: Vec<DeferredToken>,
+    /// The task that saves the next stages. The control loop does not wait for it, because it must
+    /// be able to hand the shard over while the disk hangs.
+    saving: Option<oneshot::Receiver<Saved>>,
+    /// That task's result, until [`Upgrade::advance`] applies it.
+    saved: Option<Saved>,
+}
+
+struct Saved {
+    /// The stages that are on disk.
+    stages: UpgradeStages,
+    /// The step that could not be saved, and why. The steps below it were not tried.
+    failure: Option<(usize, String)>,
 }
 
 /// The upgrade to one level.
@@ -78,6 +93,8 @@ impl Upgrade {
         Upgrade {
             steps: std::array::from_fn(step),
             requests: Vec::new(),
+            saving: None,
+            saved: None,
         }
     }
 
@@ -114,8 +131,14 @@ impl Upgrade {
         self.steps.iter().filter_map(|it| it.timer_end(env)).min()
     }
 
-    /// Waits until a timer expires.
-    pub async fn expiry(&self) {
+    /// Waits until the next stages are saved, or a timer expires. Cancel safe.
+    pub async fn until_due(&mut self) {
+        if let Some(saving) = &mut self.saving {
+            // The task is dropped only with the runtime.
+            self.saved = saving.await.ok();
+            self.saving = None;
+            return;
+        }
         match self.steps.iter().filter_map(|it| it.due).min() {
             Some(due) => sleep_until(due).await,
             None => std::future::pending().await,
@@ -123,29 +146,15 @@ impl Upgrade {
     }
 
     /// Moves to the next stages if their conditions hold, and answers `HOLDFAST FINALIZE`.
-    pub async fn advance(
+    pub fn advance(
         &mut self,
         env: &Env,
         group: Option<&Group>,
         node: Option<&mut BusNode>,
         replicator: Option<&Arc<Replicator>>,
     ) {
-        let (before, mut refusal) = (self.stage(), None);
-        // The newest step comes first, so that a refused request finalizes nothing.
-        for step in self
-            .steps
-            .iter_mut()
-            .rev()
-            .filter(|it| !it.stage.is_final())
-        {
-            let is_requested = !self.requests.is_empty() && refusal.is_none();
-            let bus = node.as_deref().map(|it| &it.bus);
-            let result = match step.stage {
-                Old => Err("this node runs an earlier release".into()),
-                _ => step.try_next_stage(env, group, bus, is_requested).await,
-            };
-            refusal = refusal.or(result.err());
-        }
+        let before = self.stage();
+        let outcome = self.poll(env, group, node.as_deref().map(|it| &it.bus));
         self.allow_formats(env);
         if let Some(node) = node.filter(|_| env.settings.quorum) {
             node.bus.set_upgrade_stage(self.stage());
@@ -154,6 +163,9 @@ impl Upgrade {
                 node.review_access();
             }
         }
+        let Poll::Ready(refusal) = outcome else {
+            return;
+        };
         for token in std::mem::take(&mut self.requests) {
             let (executor, result) = (
                 env.executor.clone(),
@@ -162,6 +174,94 @@ impl Upgrade {
             spawn(async move { reply(&executor, token, encode(result.await)) });
         }
     }
+
+    /// Enters the stages that have been saved, and starts to save the next ones. In this order, a
+    /// crash cannot leave new formats on a node that reports that it can be rolled back.
+    ///
+    /// Returns what prevents the node from finalizing on request, once that is known.
+    fn poll(
+        &mut self,
+        env: &Env,
+        group: Option<&Group>,
+        bus: Option<&Bus>,
+    ) -> Poll<Option<String>> {
+        if self.saving.is_some() {
+            return Poll::Pending;
+        }
+        if let Some(saved) = self.saved.take() {
+            for (step, stage) in self.steps.iter_mut().zip(saved.stages) {
+                step.enter(stage);
+            }
+            if let Some((index, error)) = saved.failure {
+                warn!("Cannot save the stage of the upgrade: {error}");
+                let now = Instant::now();
+                for step in self.steps[..=index]
+                    .iter_mut()
+                    .filter(|it| !it.stage.is_final())
+                {
+                    (step.failed_at, step.due) = (Some(now), Some(now + RETRY));
+                }
+                return Poll::Ready(Some(error));
+            }
+        }
+        let (mut next, mut refusal) = (self.stage(), None);
+        // The newest step comes first, so that a refused request finalizes nothing.
+        for step in self
+            .steps
+            .iter_mut()
+            .rev()
+            .filter(|it| !it.stage.is_final())
+        {
+            let is_requested = !self.requests.is_empty() && refusal.is_none();
+            let (stage, obstacle) = match step.stage {
+                Old => (Old, Some("this node runs an earlier release".into())),
+                _ => step.decide(env, group, bus, is_requested),
+            };
+            (next[step.index], refusal) = (stage, refusal.or(obstacle));
+        }
+        if next != self.stage() {
+            self.start_saving(env, next);
+            if refusal.is_none() {
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(refusal)
+    }
+
+    fn start_saving(&mut self, env: &Env, next: UpgradeStages) {
+        let (disk, dir) = (env.disk.clone(), env.settings.raft_dir.clone());
+        let (mut stages, mut failure) = (self.stage(), None);
+        let (sender, receiver) = oneshot::channel();
+        self.saving = Some(receiver);
+        spawn(async move {
+            for index in (0..STEPS.len()).rev() {
+                if stages[index] != next[index]
+                    && let Err(error) = save(&*disk, &dir, index, next[index]).await
+                {
+                    failure = Some((index, format!("{}: {error}", file(&dir, index).display())));
+                    break;
+                }
+                stages[index] = next[index];
+            }
+            // The control loop may have ended.
+            let _ = sender.send(Saved { stages, failure });
+        });
+    }
+}
+
+fn file(raft_dir: &Path, step: usize) -> PathBuf {
+    raft_dir.join(STEPS[step].1)
+}
+
+async fn save(
+    disk: &dyn Disk,
+    raft_dir: &Path,
+    step: usize,
+    stage: UpgradeStage,
+) -> io::Result<()> {
+    let name = NAMES.iter().find(|it| it.0 == stage);
+    let line = format!("{}\n", name.expect("the stage of a current release").1);
+    disk::replace(disk, &file(raft_dir, step), line.into()).await
 }
 
 /// Returns the result of `HOLDFAST FINALIZE`, which includes the conversion of users and settings.
@@ -204,13 +304,10 @@ fn next_stage(
 }
 
 impl Step {
-    fn file(&self, settings: &Settings) -> PathBuf {
-        settings.raft_dir.join(STEPS[self.index].1)
-    }
-
     async fn restore(&mut self, env: &Env, is_empty: bool) -> io::Result<()> {
+        let dir = &env.settings.raft_dir;
         // A damaged file counts as missing. The node then follows its peers again.
-        let saved = id_files::read::<String>(&*env.disk, &self.file(&env.settings)).await;
+        let saved = id_files::read::<String>(&*env.disk, &file(dir, self.index)).await;
         let saved = saved.ok().flatten();
         let saved = NAMES.iter().find(|it| Some(it.1) == saved.as_deref());
         self.stage = match saved {
@@ -219,18 +316,23 @@ impl Step {
             None if !is_empty => Reversible,
             _ => {
                 let stage = if env.settings.has_bus { New } else { Installed };
-                self.save(env, stage).await?;
+                env.disk.create_dir_all(dir).await?;
+                save(&*env.disk, dir, self.index, stage).await?;
                 stage
             }
         };
         Ok(())
     }
 
-    async fn save(&self, env: &Env, stage: UpgradeStage) -> io::Result<()> {
-        let name = NAMES.iter().find(|it| it.0 == stage);
-        let line = format!("{}\n", name.expect("the stage of a current release").1);
-        env.disk.create_dir_all(&env.settings.raft_dir).await?;
-        holdfast_raft_log::disk::replace(&*env.disk, &self.file(&env.settings), line.into()).await
+    fn enter(&mut self, stage: UpgradeStage) {
+        if stage == self.stage {
+            return;
+        }
+        (self.stage, self.due) = (stage, None);
+        if stage == Finalized {
+            let level = STEPS[self.index].0;
+            info!("The upgrade is finalized, and can no longer be rolled back below level {level}");
+        }
     }
 
     fn timer_end(&self, env: &Env) -> Option<Instant> {
@@ -255,15 +357,14 @@ impl Step {
         Some(self.met.get_or_insert((nodes, now)).1 + delay)
     }
 
-    /// # Errors
-    /// Returns what prevents the node from finalizing on request.
-    async fn try_next_stage(
+    /// Returns the next stage and, unless that is final, what prevents a finalization on request.
+    fn decide(
         &mut self,
         env: &Env,
         group: Option<&Group>,
         bus: Option<&Bus>,
         is_requested: bool,
-    ) -> Result<(), String> {
+    ) -> (UpgradeStage, Option<String>) {
         let (ids, peers): (Vec<NodeId>, Vec<_>) = bus
             .into_iter()
             .flat_map(|it| it.upgrade_stages())
@@ -287,35 +388,19 @@ impl Step {
         }
         let end = self.timer_end(env);
         let is_due = is_requested || end.is_some_and(|end| end <= now);
-        let next = next_stage(self.stage, &peers, has_slots, is_due);
         let retry = self.failed_at.map(|at| at + RETRY);
         self.due = end.or(founds_at).max(retry).filter(|due| *due > now);
-        if next != self.stage && (is_requested || retry.is_none_or(|at| at <= now)) {
-            // The stage is saved first, so that a crash cannot leave new formats on a node that
-            // reports that it can be rolled back.
-            if let Err(error) = self.save(env, next).await {
-                let error = format!("{}: {error}", self.file(&env.settings).display());
-                warn!("Cannot save the stage of the upgrade: {error}");
-                (self.failed_at, self.due) = (Some(now), Some(now + RETRY));
-                return Err(error);
-            }
-            (self.stage, self.due) = (next, None);
-            if next == Finalized {
-                let level = STEPS[self.index].0;
-                info!(
-                    "The upgrade is finalized, and can no longer be rolled back below level {level}"
-                );
-            }
-            if next.is_final() {
-                return Ok(());
-            }
-        }
+        let next = match is_requested || retry.is_none_or(|at| at <= now) {
+            true => next_stage(self.stage, &peers, has_slots, is_due),
+            false => self.stage,
+        };
         let find = |stage| ids.iter().zip(&peers).find(|it| *it.1 == stage);
-        match (find(Some(Old)), find(None)) {
-            (Some((id, _)), _) => Err(format!("node {id} runs an earlier release")),
-            (None, Some((id, _))) => Err(format!("the release of node {id} is unknown")),
-            (None, None) => Err("this node has just joined, so try again".into()),
-        }
+        let obstacle = || match (find(Some(Old)), find(None)) {
+            (Some((id, _)), _) => format!("node {id} runs an earlier release"),
+            (None, Some((id, _))) => format!("the release of node {id} is unknown"),
+            (None, None) => "this node has just joined, so try again".into(),
+        };
+        (next, (!next.is_final()).then(obstacle))
     }
 }
 

@@ -230,7 +230,7 @@ impl Control {
                         self.migrations.on_request(request, host);
                     }
                 }
-                () = self.upgrade.expiry() => {}
+                () = self.upgrade.until_due() => {}
                 event = next_host_event(&mut self.host) => self.on_host_event(event),
                 message = inbox.next() => match message {
                     None => return Ok(()),
@@ -404,14 +404,12 @@ impl Control {
             }
         }
         let node = self.host.as_mut().map(|host| &mut host.node);
-        self.upgrade
-            .advance(
-                &self.env,
-                self.shards.own_group(),
-                node,
-                self.replicator.as_ref(),
-            )
-            .await;
+        self.upgrade.advance(
+            &self.env,
+            self.shards.own_group(),
+            node,
+            self.replicator.as_ref(),
+        );
         if let Some(host) = &mut self.host {
             self.shards.ask_for_line(&host.node.bus);
             self.shards.give_way(&host.node.bus);

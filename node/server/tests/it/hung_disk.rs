@@ -2,7 +2,7 @@
 
 use crate::harness::client::{Reply, words};
 use crate::harness::cluster::TIME_LIMIT;
-use crate::harness::{Cluster, NodeRef};
+use crate::harness::{Client, Cluster, NodeRef};
 use crate::status::holdfast;
 use crate::tools;
 use std::fs;
@@ -74,6 +74,42 @@ fn an_idle_primary_with_a_hung_disk_hands_over_and_recovers() {
     fs::remove_file(hang_file(&cluster, old)).expect("removed");
     wait_field(&mut cluster, old, "durability_health", "ready");
     wait_field(&mut cluster, new, "durability_voters_to_spare", "1");
+}
+
+#[test]
+fn a_primary_whose_disk_hangs_during_a_finalization_hands_over() {
+    let mut cluster = Cluster::new().common("debug-format-level 10");
+    let nodes = cluster.add_durable_server();
+    for node in nodes {
+        cluster.stop(node);
+        cluster.configure(node, "debug-format-level 0");
+    }
+    spawn_with_shim(&mut cluster, &nodes);
+    cluster.wait_complete(3);
+    let old = cluster.primary();
+    let new = nodes[usize::from(old == nodes[0])];
+    wait_field(&mut cluster, old, "durability_voters_to_spare", "1");
+
+    fs::write(hang_file(&cluster, old), "").expect("written");
+    let mut operator = cluster.client(old);
+    let finalize = |client: &mut Client| client.send(&[b"HOLDFAST", b"FINALIZE"]).expect("sent");
+    finalize(&mut operator);
+    let raft_dir = cluster.node_dir(old).join("raft");
+    cluster.wait("the new stage to reach the disk", |_| {
+        // The node refuses until it knows the releases of the others.
+        if operator.has_input() {
+            assert!(matches!(operator.receive(), Ok(Reply::Error(_))));
+            finalize(&mut operator);
+        }
+        let mut files = fs::read_dir(&raft_dir).expect("listed").flatten();
+        files.any(|it| it.file_name().to_string_lossy().starts_with("upgrade-11."))
+    });
+    wait_field(&mut cluster, new, "durability_role", "leader");
+    wait_field(&mut cluster, old, "durability_health", "disk_hung");
+    wait_field(&mut cluster, new, "durability_log_level", "10");
+
+    fs::remove_file(hang_file(&cluster, old)).expect("removed");
+    wait_field(&mut cluster, new, "durability_log_level", "11");
 }
 
 #[test]
