@@ -89,14 +89,18 @@ impl Handover {
         }
     }
 
-    pub(super) async fn transfer(&self, group: &Group, next: NodeId) -> Result<(), ChangeError> {
-        transfer::hand_over(&self.executor, &self.turn, group, next).await
+    /// Transfers leadership to `next` only to improve the placement of primaries.
+    pub(super) async fn relocate(&self, group: &Group, next: NodeId) -> Result<(), ChangeError> {
+        transfer::hand_over_if_copies_agree(&self.executor, &self.turn, group, next).await
     }
 
     /// Starts a transfer to `next`, and logs the outcome.
     pub fn start(&self, group: &Group, next: NodeId) {
-        let (this, group) = (self.clone(), group.clone());
-        tokio::spawn(async move { transfer::log_outcome(next, this.transfer(&group, next).await) });
+        let (Handover { executor, turn, .. }, group) = (self.clone(), group.clone());
+        tokio::spawn(async move {
+            let result = transfer::hand_over(&executor, &turn, &group, next).await;
+            transfer::log_outcome(next, result);
+        });
     }
 
     /// Starts a transfer if this node is alive but rarely gets to run, or its disk hangs, and a

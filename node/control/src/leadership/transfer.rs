@@ -36,6 +36,32 @@ pub async fn hand_over(
     with_writes_paused(executor, turn.try_lock(), group.transfer_to(to)).await
 }
 
+/// Like [`hand_over`], for a transfer that nobody has requested and that the shard does not need.
+///
+/// # Errors
+/// Also fails if the shard's copies differ, because the operator chooses between them.
+pub(super) async fn hand_over_if_copies_agree(
+    executor: &ExecutorHandle,
+    turn: &Mutex<()>,
+    group: &Group,
+    to: NodeId,
+) -> Result<(), ChangeError> {
+    until_ready(group, to).await?;
+    // The check comes last, because a comparison can end while the replica catches up.
+    let transfer = async {
+        match copies_differ(executor).await {
+            true => Err(ChangeError::Busy("the shard's copies differ".into())),
+            false => group.transfer_to(to).await,
+        }
+    };
+    with_writes_paused(executor, turn.try_lock(), transfer).await
+}
+
+async fn copies_differ(executor: &ExecutorHandle) -> bool {
+    let differs = executor.read_now(|it| !it.copies.differing_keys(&it.core).is_empty());
+    differs.await == Ok(true)
+}
+
 /// Transfers leadership to the best successor. Returns the successor and the result, or `None` if
 /// there is no candidate.
 ///
@@ -143,9 +169,8 @@ async fn with_writes_paused(
     }
     // If the executor has stopped, there are no writes to resume.
     let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
-    // Either copy may be the correct one, so the transfer is not refused.
-    let differs = executor.read_now(|it| !it.copies.differing_keys(&it.core).is_empty());
-    if result.is_ok() && matches!(differs.await, Ok(true)) {
+    // Either copy may be the correct one, so a requested transfer is not refused.
+    if result.is_ok() && copies_differ(executor).await {
         warn!(
             "The primary has changed while the shard's copies differ, so clients may now read \
              other values. See \"Copies differ\" in docs/recovery.md"

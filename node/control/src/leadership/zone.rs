@@ -175,7 +175,7 @@ impl ZonePreference {
                 return;
             }
             has_attempted.store(true, Ordering::Relaxed);
-            match handover.transfer(&group, next).await {
+            match handover.relocate(&group, next).await {
                 Ok(()) => info!("Handed the shard over to {next}, which {reason}"),
                 Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
             }
