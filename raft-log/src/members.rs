@@ -268,7 +268,7 @@ impl Core {
     }
 
     /// Returns whether a member has responded recently. Leader only.
-    fn answers(&self, metrics: &Metrics, member: &MemberId) -> bool {
+    pub fn answers(&self, metrics: &Metrics, member: &MemberId) -> bool {
         let heard = self.context.acks.heard(member, metrics.vote.leader_id);
         *member == self.config.me
             || heard.is_some_and(|at| self.clock.now().since(at) < self.config.election_max * 2)

@@ -90,6 +90,13 @@ pub(super) fn has_absent_voter(core: &Core) -> bool {
         || core.log.bytes_after(matched.saturating_sub(1)) > core.config.segment_bytes
 }
 
+/// Returns whether a witness responds to heartbeats. The log of a lost one does not grow.
+fn has_live_witness(core: &Core) -> bool {
+    let metrics = core.metrics();
+    let mut members = metrics.membership_config.membership().nodes();
+    members.any(|(id, it)| it.role == Role::Witness && core.answers(&metrics, id))
+}
+
 /// Asks the witnesses for their space, and requests a snapshot if one of them needs it.
 async fn ask(core: Arc<Core>, is_holding: bool) -> Vec<SnapshotAdvice> {
     let is_sending = || core.compaction.pressure.is_sending.load(Ordering::Relaxed);
@@ -150,10 +157,11 @@ impl WitnessRoom {
             self.query = Some(rt::spawn(ask(core.clone(), is_holding)));
         }
         let since = self.logged - self.answered_at;
-        self.answers.iter().any(|witness| {
+        let is_used_up = self.answers.iter().any(|witness| {
             allowance(core, witness.space_bytes)
                 .is_some_and(|it| witness.stored_log_bytes + since >= it)
-        })
+        });
+        is_used_up && has_live_witness(core)
     }
 }
 

@@ -413,6 +413,43 @@ fn pressure_makes_writes_wait_for_a_transfer_to_a_witness() {
 }
 
 #[test]
+fn writes_do_not_wait_for_room_on_a_lost_witness() {
+    /// The shortest time for which proposals wait for a snapshot that does not begin.
+    const WAIT: Duration = Duration::from_secs(3);
+    run(async {
+        let cluster = Cluster::new(|config| {
+            config.election_min = Duration::from_secs(1);
+            config.election_max = Duration::from_secs(2);
+            config.segment_bytes = 16 << 10;
+        });
+        let [a, _b, _c] = cluster.three(Role::Data).await;
+        let d = cluster.join(3, Role::Data).await;
+        let disk = MemDisk::new();
+        disk.set_capacity(Some(2 * DATA_BYTES as u64));
+        let witness = cluster.start_on(&disk, 4, Role::Witness, id(4)).await;
+        let witness = witness.unwrap();
+        witness.group.join(&[name(0)]).await.unwrap();
+        let voters = || a.group.status().all_voters().count();
+        until("all vote", LONG, || voters() == 5).await;
+        d.stop().await;
+        let item = |n: u32| format!("{n}:{}", "p".repeat(8 << 10));
+        // A leader asks its witness only when it logs something.
+        for n in 0..8 {
+            assert!(a.write(&item(n)).await);
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        witness.stop().await;
+        // A member counts as lost after two election timeouts.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        for n in 8..264 {
+            let began = Instant::now();
+            assert!(a.write(&item(n)).await);
+            assert!(began.elapsed() < WAIT, "write {n} has waited");
+        }
+    });
+}
+
+#[test]
 fn pressure_aborts_a_transfer_only_at_the_limit_of_the_log() {
     run(async {
         let cluster = quarter_segments();
