@@ -30,6 +30,26 @@ pub fn start_proxy(cluster: &Cluster, seed: NodeRef, user: &str) -> Proxy {
 }
 
 #[test]
+fn a_proxy_that_stops_being_restricted_forgets_the_passwords_that_it_has_seen() {
+    let mut cluster = Cluster::new();
+    let [seed, ..] = cluster.add_durable_server();
+    set_user(&mut cluster, "px own", "+holdfast|nodes");
+    set_user(&mut cluster, "ann old", "~* +@all");
+    let proxy = start_proxy(&cluster, seed, "px");
+    proxy.client().ok("AUTH ann old");
+
+    let mut admin = cluster.client(seed);
+    admin.ok("ACL SETUSER px off");
+    proxy.wait_for("/metrics", "proxy_connected_nodes 0");
+    admin.ok("ACL SETUSER ann resetpass");
+    admin.ok("ACL SETUSER px on +psync");
+    cluster.wait("the password to be rejected", |_| {
+        let reply = proxy.client().try_run("AUTH ann old");
+        reply.is_ok_and(|it| words(&it).contains("WRONGPASS"))
+    });
+}
+
+#[test]
 fn logins_at_a_restricted_proxy_outlast_a_new_password_and_a_failover() {
     let (mut cluster, shards, witness) = Cluster::durable_shards(2);
     set_user(&mut cluster, "px own", "+holdfast|nodes");

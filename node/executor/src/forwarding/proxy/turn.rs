@@ -149,9 +149,12 @@ fn proxy_turn(ex: &mut Executor) {
     if let Some((applied, settings)) = settings {
         let was_open = ex.access.needs_no_login();
         ex.forwarding.mirror_directives(&mut ex.core, &settings);
-        // Rules name commands, so renaming them can change any user.
+        // Rules name commands, so renaming them can change any user. A restricted proxy has also
+        // added the passwords that the nodes accepted, which a full one would trust.
         let applied = applied
-            .filter(|it| it.renames == settings.renames)
+            .filter(|it| {
+                it.renames == settings.renames && it.is_restricted == settings.is_restricted
+            })
             .map(|it| it.users);
         users::mirror(
             &mut ex.core,
