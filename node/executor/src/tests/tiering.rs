@@ -4,8 +4,9 @@ use super::Test;
 use crate::connection::ConnId;
 use crate::core::host::Host;
 use crate::executor::{TierIo, TierState, TierStats};
+use crate::persistence::command_stream::{FileEnd, FileStream};
 use crate::replication::replica::Stage;
-use crate::replication::{apply_stream, replica_of};
+use crate::replication::{apply_stream, execute_file, replica_of};
 use crate::settings::config_command::set_directives;
 use holdfast_raft_log::disk::MemDisk;
 use std::ops::Range;
@@ -52,6 +53,14 @@ fn bulk(n: usize) -> String {
     format!("$200\n{}\n", value(n))
 }
 
+fn encode(commands: &[&[&str]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for &argv in commands {
+        holdfast_resp::write::command(&mut bytes, argv);
+    }
+    bytes
+}
+
 impl Node {
     /// Creates a node whose memory holds about 400 values.
     fn new() -> Node {
@@ -70,6 +79,25 @@ impl Node {
         node.ok("DEBUG EXT-STORAGE SPILL");
         assert_eq!(node.stats().cold_keys, keys as u64);
         node
+    }
+
+    /// Makes the node a connected replica, and returns its link.
+    fn follow(&mut self) -> u64 {
+        replica_of(&mut self.t.ex, "primary".into(), 6379);
+        super::replication::adopt_stream(&mut self.t);
+        let ex = &mut self.t.ex;
+        let link = ex.upstream.last_link();
+        ex.upstream.note_link(&ex.core, link, Stage::Connected);
+        link
+    }
+
+    /// Passes bytes of the primary's stream, and waits until they are executed.
+    fn apply(&mut self, link: u64, mut bytes: Vec<u8>) {
+        self.until(|it| {
+            let at = apply_stream(&mut it.t.ex, link, &std::mem::take(&mut bytes));
+            !at.expect("the link is wanted").is_held
+        });
+        self.t.pass(1);
     }
 
     fn stats(&self) -> TierStats {
@@ -378,6 +406,22 @@ fn reads_evict_nothing_at_the_capacity() {
 }
 
 #[test]
+fn a_file_fails_to_load_rather_than_skip_a_write_to_an_unreadable_value() {
+    let script = "redis.pcall('APPEND', '0', 'x')";
+    let writes: [&[&str]; 2] = [&["APPEND", "0", "x"], &["EVAL", script, "0"]];
+    for write in writes {
+        let (file, mut node) = (encode(&[write]), Node::with_cold(1));
+        node.disk.hold_reads(true);
+        let loaded = execute_file(&mut node.t.ex, &mut FileStream::default(), &file);
+        assert!(matches!(loaded, Err(FileEnd::Refused(_))), "{write:?}");
+        assert!(node.stats().sync_reads > 10, "the read is repeated");
+        node.disk.hold_reads(false);
+        assert!(execute_file(&mut node.t.ex, &mut FileStream::default(), &file).is_ok());
+        assert_eq!(node.ask("STRLEN 0"), ":201\n");
+    }
+}
+
+#[test]
 fn a_closed_client_writes_unless_it_has_timed_out() {
     for (waited_ms, len) in [(0, ":201\n"), (1000, ":200\n")] {
         let mut node = Node::with_cold(1);
@@ -419,20 +463,8 @@ fn a_later_write_follows_an_abandoned_one_that_waits_for_the_disk() {
 fn a_replica_with_a_full_disk_applies_the_deletions_that_free_it() {
     let mut node = Node::with_cold(300);
     node.disk.set_capacity(Some(200_000));
-    replica_of(&mut node.t.ex, "primary".into(), 6379);
-    super::replication::adopt_stream(&mut node.t);
-    let ex = &mut node.t.ex;
-    let link = ex.upstream.last_link();
-    ex.upstream.note_link(&ex.core, link, Stage::Connected);
-    let apply = |node: &mut Node, argv: &[&str]| {
-        let mut bytes = Vec::new();
-        holdfast_resp::write::command(&mut bytes, argv);
-        node.until(|it| {
-            let at = apply_stream(&mut it.t.ex, link, &std::mem::take(&mut bytes));
-            !at.expect("the link is wanted").is_held
-        });
-        node.t.pass(1);
-    };
+    let link = node.follow();
+    let apply = |node: &mut Node, argv: &[&str]| node.apply(link, encode(&[argv]));
     for n in 300..2000 {
         apply(&mut node, &["SET", &n.to_string(), &value(n)]);
     }
@@ -452,4 +484,33 @@ fn a_backlog_that_can_displace_the_keys_is_noticed() {
     node.until(|it| it.t.ex.memory.has_large_backlog);
     node.ok("CONFIG SET repl-backlog-size 20000");
     node.until(|it| !it.t.ex.memory.has_large_backlog);
+}
+
+#[test]
+fn a_replica_waits_for_the_values_of_a_transaction_that_selects_their_database() {
+    let mut node = Node::with_cold(1);
+    let link = node.follow();
+    node.apply(link, encode(&[&["SELECT", "1"]]));
+    node.disk.hold_reads(true);
+    let unit = encode(&[
+        &["MULTI"],
+        &["SELECT", "0"],
+        &["APPEND", "0", "x"],
+        &["EXEC"],
+    ]);
+    assert!(apply_stream(&mut node.t.ex, link, &unit).is_some_and(|it| it.is_held));
+    node.disk.hold_reads(false);
+    node.apply(link, Vec::new());
+    assert_eq!(node.ask("STRLEN 0"), ":201\n");
+    assert_eq!(node.stats().sync_reads, 0);
+}
+
+#[test]
+fn a_replica_reports_a_script_that_cannot_read_a_value() {
+    let mut node = Node::with_cold(1);
+    let link = node.follow();
+    node.disk.hold_reads(true);
+    let script = "redis.pcall('APPEND', '0', 'x')";
+    node.apply(link, encode(&[&["EVAL", script, "0"]]));
+    assert_eq!(node.t.ex.upstream.unapplied(&node.t.ex.core), 1);
 }

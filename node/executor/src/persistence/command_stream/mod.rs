@@ -35,6 +35,9 @@ pub(crate) struct Incoming {
     /// Number of bytes already parsed. They belong to a transaction whose `EXEC` has not arrived.
     pub seen: usize,
     pub in_transaction: bool,
+    /// The database of the last parsed command. It differs from `db` after a `SELECT` in the open
+    /// transaction.
+    pub parsed_db: u16,
     /// The approximate size of the open transaction. Only a durable shard counts it.
     pub queued_bytes: usize,
     /// Whether the last command was refused for lack of memory, and can be repeated later.

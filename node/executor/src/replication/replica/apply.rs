@@ -1,7 +1,7 @@
 //! Executes a primary's replication stream, or the commands of an append-only file.
 
 use super::StreamAt;
-use super::cold::awaits_values;
+use super::cold::{awaits_values, execute_with_retries};
 use super::failed_writes::report_failed_write;
 use super::logged_sync::{log_origin, place_in_stream};
 use super::replay_script::{
@@ -335,9 +335,20 @@ fn execute_commands(
         }
         let argv = pass.argv(parser, stream.seen);
         let name = argv.first().copied().unwrap_or_default();
+        if !stream.in_transaction {
+            stream.parsed_db = stream.db;
+        } else if is(name, "select") {
+            stream.parsed_db = selected_db(&argv).unwrap_or(stream.parsed_db);
+        }
         if ex.core.engine.has_cold()
             && !stream.is_file
-            && awaits_values(&mut ex.core, stream.db, &argv, &data[end..], pass.done > 0)?
+            && awaits_values(
+                &mut ex.core,
+                stream.parsed_db,
+                &argv,
+                &data[end..],
+                pass.done > 0,
+            )?
         {
             stream.is_cut_short = true;
             return Ok(());
@@ -647,7 +658,16 @@ pub(super) fn end_streamed(ex: &mut Executor, bytes: usize, db: u16) {
     }
 }
 
+/// Returns the argument of `SELECT`, if it is valid.
+pub(super) fn selected_db(argv: &[&[u8]]) -> Option<u16> {
+    u16::try_from(parse_i64(argv.get(1)?)?).ok()
+}
+
 fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
+    if stream.refused.is_some() {
+        // The load has failed, and each further command could wait for the disk again.
+        return;
+    }
     stream.successor_command.clear();
     let name = argv.first().copied().unwrap_or_default();
     let entry = match find_streamed(&ex.core, argv) {
@@ -671,39 +691,44 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
     };
     match entry.run {
         Run::Data(command) => {
-            stream.reply.clear();
             let own_words = match ex.core.settings.mode.is_durable() {
                 true => ex.core.table.own_words(entry.id, argv),
                 false => None,
             };
-            let room = Allowance::new(&*ex.core.host, is_logged);
-            let foreign = Foreign {
-                argv: own_words.as_deref().unwrap_or(argv),
-                db: stream.db,
-                proto: Proto::Resp2,
-                now_ms: ex.core.now.unix_ms(),
-                rng: &mut ex.core.rng,
-                reply: ReplyWriter::new(&mut stream.reply, 0, &room),
-                fx: &mut ex.core.fx,
-            };
-            if ex.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
-                let error = String::from_utf8_lossy(&stream.reply).into_owned();
-                fail(ex, stream, error.trim_start_matches('-').trim_end());
+            let db = stream.db;
+            let outcome = execute_with_retries(&mut ex.core, &mut stream.reply, |core, reply| {
+                let room = Allowance::new(&*core.host, is_logged);
+                let foreign = Foreign {
+                    argv: own_words.as_deref().unwrap_or(argv),
+                    db,
+                    proto: Proto::Resp2,
+                    now_ms: core.now.unix_ms(),
+                    rng: &mut core.rng,
+                    reply: ReplyWriter::new(reply, 0, &room),
+                    fx: &mut core.fx,
+                };
+                core.engine.execute_foreign(command, foreign)
+            });
+            match outcome {
+                // The load fails, or the next rewrite of the file would lose the write for good.
+                Err(failure) if stream.is_file => {
+                    stream.refused.get_or_insert(failure.to_string());
+                }
+                Err(_) | Ok(Outcome::Failed) => {
+                    let error = String::from_utf8_lossy(&stream.reply).into_owned();
+                    fail(ex, stream, error.trim_start_matches('-').trim_end());
+                }
+                Ok(_) => {}
             }
             ex.upstream.forget_flushed(command);
         }
-        Run::Server(_) if entry.selects_db() => {
-            let db = argv.get(1).and_then(|db| parse_i64(db));
-            match db.and_then(|db| u16::try_from(db).ok()) {
-                Some(db) => {
-                    ex.core.engine.make_database(db);
-                    stream.db = db;
-                }
-                None => {
-                    report_failed_write(ex, stream.is_file, argv, "ERR DB index is out of range")
-                }
+        Run::Server(_) if entry.selects_db() => match selected_db(argv) {
+            Some(db) => {
+                ex.core.engine.make_database(db);
+                stream.db = db;
             }
-        }
+            None => report_failed_write(ex, stream.is_file, argv, "ERR DB index is out of range"),
+        },
         Run::Server(_) if is(name, "ping") => {}
         Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
             // Pass the command to the cluster logic, with two exceptions. When it comes from a

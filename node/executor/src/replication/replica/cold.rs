@@ -1,11 +1,40 @@
-//! Keeps a primary's stream waiting while its cold values are read.
+//! Keeps a primary's stream or an append-only file waiting while its cold values are read.
 
 use super::Upstream;
 use crate::core::Core;
 use crate::persistence::command_stream::Stop;
 use crate::persistence::command_stream::prefetch::prefetch_stream;
-use holdfast_engine::Mode;
 use holdfast_engine::tier::{ReadError, ReadFailure};
+use holdfast_engine::{Mode, Outcome};
+
+/// How often a command runs whose value is unavailable. A read times out after about a second.
+const ATTEMPTS_MAX: u32 = 30;
+
+/// Runs `execute`, which writes a command's reply, and repeats it while the disk stalls. That blocks
+/// the thread, and is for values that [`awaits_values`] cannot fetch: those of a file's commands, and
+/// those of undeclared keys.
+///
+/// # Errors
+/// Fails if a value cannot be read. The command has then changed nothing.
+#[inline]
+pub(super) fn execute_with_retries(
+    core: &mut Core,
+    reply: &mut Vec<u8>,
+    mut execute: impl FnMut(&mut Core, &mut Vec<u8>) -> Outcome,
+) -> Result<Outcome, Box<ReadFailure>> {
+    let mut retries = 1..ATTEMPTS_MAX;
+    loop {
+        reply.clear();
+        let outcome = execute(core, reply);
+        let is_unread = outcome == Outcome::Failed && reply.starts_with(b"-IOERR ");
+        let Some(failure) = is_unread.then(|| core.engine.take_read_failure()).flatten() else {
+            return Ok(outcome);
+        };
+        if matches!(failure.error, ReadError::Damaged(_)) || retries.next().is_none() {
+            return Err(Box::new(failure));
+        }
+    }
+}
 
 /// Returns whether a command must wait for its values. `rest` is the stream after it.
 /// `has_advanced` says whether any command was executed since the stream last waited.

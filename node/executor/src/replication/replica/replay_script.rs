@@ -16,7 +16,8 @@
 //! fields. If a script is still missing, this node requests a full sync, after which the primary
 //! sends every script again.
 
-use super::apply::{end_streamed, is};
+use super::apply::{end_streamed, is, selected_db};
+use super::cold::execute_with_retries;
 use super::failed_writes::report_failed_write;
 use super::logged::LACKS_MEMORY;
 use crate::connection::ConnId;
@@ -28,6 +29,7 @@ use crate::memory::margin::{self, Allowance};
 use crate::persistence::aof::AppendOnly;
 use crate::scripts::{self, Kind, Program, Replayed, Scripts, sha_of};
 use crate::table::Run;
+use holdfast_engine::tier::UNREADABLE;
 use holdfast_engine::{Flags, Foreign};
 use holdfast_resp::{Proto, ReplyWriter, parse_i64, write};
 use holdfast_script::{Called, Interpreter, Interrupt, LogLevel, Progress, Script, Server, sha1};
@@ -323,20 +325,26 @@ impl Server for Replay<'_> {
                 if is_logged && margin::stops_script(&ex.core, entry) {
                     return Err(self.refuse(LACKS_MEMORY));
                 }
-                let room = Allowance::new(&*ex.core.host, is_logged);
-                let foreign = Foreign {
-                    argv: own_words.as_deref().unwrap_or(argv),
-                    db: self.state.db,
-                    proto,
-                    now_ms: ex.core.now.unix_ms(),
-                    rng: &mut ex.core.rng,
-                    reply: ReplyWriter::new(reply, usize::MAX, &room),
-                    fx: &mut ex.core.fx,
-                };
+                let db = self.state.db;
                 ex.core.engine.set_in_script(true);
-                // The script handles any error reply.
-                ex.core.engine.execute_foreign(command, foreign);
+                let outcome = execute_with_retries(&mut ex.core, reply, |core, reply| {
+                    let room = Allowance::new(&*core.host, is_logged);
+                    let foreign = Foreign {
+                        argv: own_words.as_deref().unwrap_or(argv),
+                        db,
+                        proto,
+                        now_ms: core.now.unix_ms(),
+                        rng: &mut core.rng,
+                        reply: ReplyWriter::new(reply, usize::MAX, &room),
+                        fx: &mut core.fx,
+                    };
+                    core.engine.execute_foreign(command, foreign)
+                });
                 ex.core.engine.set_in_script(false);
+                // The script handles the errors that also occurred on the primary.
+                if outcome.is_err() {
+                    return Err(self.refuse(UNREADABLE));
+                }
                 if reply.starts_with(b"-OOM ") {
                     return Err(self.refuse(LACKS_MEMORY));
                 }
@@ -346,17 +354,14 @@ impl Server for Replay<'_> {
                     *reply = sorted;
                 }
             }
-            Run::Server(_) if entry.selects_db() => {
-                let db = argv.get(1).and_then(|db| parse_i64(db));
-                match db.and_then(|db| u16::try_from(db).ok()) {
-                    Some(db) => {
-                        ex.core.engine.make_database(db);
-                        self.state.db = db;
-                        write::ok(reply);
-                    }
-                    None => write::error(reply, b"ERR DB index is out of range"),
+            Run::Server(_) if entry.selects_db() => match selected_db(argv) {
+                Some(db) => {
+                    ex.core.engine.make_database(db);
+                    self.state.db = db;
+                    write::ok(reply);
                 }
-            }
+                None => write::error(reply, b"ERR DB index is out of range"),
+            },
             Run::Server(f) => {
                 // Advance the clock, since the script may poll the time even if it is never
                 // suspended.
