@@ -20,6 +20,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(20);
+/// How long after a vote its winner may first be sampled: the election's timeout and a disk write.
+const VOTE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The observations of all nodes. Clones share the same state.
 #[derive(Clone)]
@@ -41,8 +43,8 @@ struct Seen {
     returns: Vec<Takeover>,
     /// For each config epoch, the machines that have owned slots under it.
     epochs: BTreeMap<u64, BTreeSet<usize>>,
-    /// The machines that owned slots in their last sample, and so vote in elections.
-    primaries: BTreeSet<usize>,
+    /// When each machine was last seen to own slots, and so to vote in elections.
+    primaries: BTreeMap<usize, Instant>,
     /// For each shard, the machine that took over last and its epoch.
     leaders: BTreeMap<usize, (usize, u64)>,
 }
@@ -107,9 +109,8 @@ impl Looks {
 
     fn look(&self, machine: &Machine, executor: &mut Executor, known: Known) -> Known {
         let epoch = served_under(machine);
-        match epoch {
-            Some(epoch) => self.note_epoch(epoch, machine.index),
-            None => _ = self.lock().primaries.remove(&machine.index),
+        if let Some(epoch) = epoch {
+            self.note_epoch(epoch, machine.index);
         }
         let refused = executor.core.stats.unexpected_errors;
         if refused > known.refused {
@@ -210,7 +211,7 @@ impl Looks {
     fn note_epoch(&self, epoch: u64, machine: usize) {
         let mut guard = self.lock();
         let seen = &mut *guard;
-        seen.primaries.insert(machine);
+        seen.primaries.insert(machine, Instant::now());
         if !seen.has_begun || self.record.is_disrupted() {
             return;
         }
@@ -219,8 +220,9 @@ impl Looks {
             return;
         }
         let mut shards = BTreeSet::new();
-        let mut voters = seen.primaries.difference(machines);
-        if voters.all(|it| shards.insert(it % self.shards)) {
+        let mut voters = (seen.primaries.iter())
+            .filter(|(it, at)| at.elapsed() < VOTE_LIFETIME && !machines.contains(it));
+        if voters.all(|(it, _)| shards.insert(it % self.shards)) {
             let text = format!("nodes {machines:?} own slots under the same epoch {epoch}");
             drop(guard);
             let now_us = self.since.elapsed().as_micros() as u64;
