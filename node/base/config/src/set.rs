@@ -1,5 +1,6 @@
 //! `CONFIG SET` and `CONFIG GET`: changing and querying directives at run time.
 
+use super::table::MARKED;
 use super::{
     Config, DIRECTIVES, HIDDEN, IMMUTABLE, Kind, MULTI, NodeMode, OWN, PROTECTED, durable_nodes,
     has_wildcard, id_of, lookup, values,
@@ -73,7 +74,8 @@ impl Config {
             };
             let id = lookup(name).ok_or_else(|| SetError::Unknown(name.to_string()))?;
             let flags = DIRECTIVES[id].flags;
-            let changes = flags & OWN == 0 || *value != self.values[id];
+            // Tools that write back every setting skip only the immutable ones of Valkey 9.1.
+            let changes = flags & (OWN | MARKED) == 0 || *value != self.values[id];
             if flags & IMMUTABLE != 0 && changes {
                 return Err(refused("can't set immutable config"));
             }
@@ -177,6 +179,14 @@ mod tests {
         for directive in DIRECTIVES.iter().filter(|it| is_own(it.name)) {
             assert_ne!(directive.flags & OWN, 0, "{}", directive.name);
         }
+    }
+
+    #[test]
+    fn an_immutable_directive_of_a_newer_server_accepts_its_current_value() {
+        let mut c = Config::default();
+        assert!(c.set_all(&[("backupdirname", "backupdir")], false).is_ok());
+        assert!(c.set_all(&[("backupdirname", "other")], false).is_err());
+        assert!(c.set_all(&[("databases", "16")], false).is_err());
     }
 
     #[test]

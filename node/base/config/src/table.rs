@@ -85,7 +85,7 @@ pub const HIDDEN: u8 = 4;
 pub const PROTECTED: u8 = 8;
 pub const MULTI: u8 = 16;
 /// The directive is specific to Holdfast. Even if it is [`IMMUTABLE`], `CONFIG SET` accepts its
-/// current value, because Valkey tools that write back every setting do not know to skip it.
+/// current value, as it does for a [`MARKED`] one.
 pub const OWN: u8 = 32;
 /// An earlier release refuses to start with the directive. `CONFIG REWRITE` writes it after a mark,
 /// so that the earlier release reads and preserves it as a comment.
