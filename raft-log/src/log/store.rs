@@ -139,10 +139,9 @@ impl Shared {
         }
     }
 
-    /// Returns whether segment `number` was found to be damaged.
-    pub fn is_damaged(&self, number: u64) -> bool {
-        let mem = self.lock();
-        mem.damage.as_ref().is_some_and(|(it, _)| *it == number)
+    /// Returns the newest segment that was found to be damaged.
+    pub fn damaged_segment(&self) -> Option<u64> {
+        self.lock().damage.as_ref().map(|(number, _)| *number)
     }
 
     pub fn segment_file(&self, number: u64) -> io::Result<Arc<dyn DiskFile>> {

@@ -330,13 +330,15 @@ impl Writer {
                 }
             }
         }
-        if purged {
+        let damaged = self.shared.damaged_segment();
+        // A damaged segment may have outlived its purge in a crash, so that no other purge is due.
+        if purged || damaged.is_some() {
             self.remove_segments().await?;
         }
         let lacks_salt = self.salt == Salt::NONE && self.shared.salts();
         // Start a new segment early if the current one is damaged or still has the unsalted format.
         // A damaged segment can be deleted only after writing has moved on to the next one.
-        let is_retired = lacks_salt || self.shared.is_damaged(self.number);
+        let is_retired = lacks_salt || damaged == Some(self.number);
         if self.offset >= self.segment_bytes || is_retired && self.closing.is_none() {
             self.rotate().await?;
         }

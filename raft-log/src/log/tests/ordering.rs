@@ -442,3 +442,29 @@ fn truncation_removes_a_damaged_segment_without_live_entries() {
         assert_eq!(log.last(), Some(entry(2, 2).id));
     });
 }
+
+#[test]
+fn a_damaged_segment_that_has_outlived_its_purge_is_removed() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, (0..3).map(|at| entry(1, at)).collect()).await);
+        // This makes the writer begin a second segment.
+        let first = log.extents().remove(0);
+        log.note_damage(first.number, "damaged".into());
+        log.settle().await.unwrap();
+        assert!(append(&mut log, vec![entry(1, 3)]).await);
+        let content = disk.content(&first.path).unwrap();
+        log.purge(entry(1, 2).id).await.unwrap();
+        log.close().await;
+        assert_eq!(disk.content(&first.path), None);
+
+        disk.set_content(&first.path, content);
+        let (log, _) = open(&disk).await.unwrap();
+        log.note_damage(first.number, "damaged".into());
+        assert!(log.take_new_damage().is_some());
+        log.close().await;
+        assert_eq!(log.damage(), None);
+        assert_eq!(disk.content(&first.path), None);
+    });
+}
