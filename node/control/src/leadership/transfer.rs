@@ -36,7 +36,7 @@ pub async fn hand_over(
     with_writes_paused(executor, turn.try_lock(), group.transfer_to(to)).await
 }
 
-/// Like [`hand_over`], for a transfer that nobody has requested and that the shard does not need.
+/// Like [`hand_over`], for an automatic transfer that only improves the placement of primaries.
 ///
 /// # Errors
 /// Also fails if the shard's copies differ, because the operator chooses between them.

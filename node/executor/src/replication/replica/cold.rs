@@ -7,7 +7,7 @@ use crate::persistence::command_stream::prefetch::prefetch_stream;
 use holdfast_engine::tier::{ReadError, ReadFailure};
 use holdfast_engine::{Mode, Outcome};
 
-/// How often a command runs whose value is unavailable. A read times out after about a second.
+/// The maximum number of attempts per command. A read times out after about a second.
 const ATTEMPTS_MAX: u32 = 30;
 
 /// Runs `execute`, which writes a command's reply, and repeats it while the disk stalls. That blocks
