@@ -1,7 +1,7 @@
 //! Transfers leadership of this node's shard to another node, for `FAILOVER` and before shutdown.
 
 use crate::durable::resync;
-use crate::leadership::transfer::{self, INDEX_LIMIT};
+use crate::leadership::transfer::{self, INDEX_LIMIT, Purpose};
 use crate::membership::member::Member;
 use crate::reply::{encode, reply};
 use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
@@ -91,14 +91,15 @@ impl Handover {
 
     /// Transfers leadership to `next` only to improve the placement of primaries.
     pub(super) async fn relocate(&self, group: &Group, next: NodeId) -> Result<(), ChangeError> {
-        transfer::hand_over_if_copies_agree(&self.executor, &self.turn, group, next).await
+        transfer::hand_over(&self.executor, &self.turn, group, next, Purpose::Placement).await
     }
 
     /// Starts a transfer to `next`, and logs the outcome.
     pub fn start(&self, group: &Group, next: NodeId) {
         let (Handover { executor, turn, .. }, group) = (self.clone(), group.clone());
         tokio::spawn(async move {
-            let result = transfer::hand_over(&executor, &turn, &group, next).await;
+            let result =
+                transfer::hand_over(&executor, &turn, &group, next, Purpose::Failover).await;
             transfer::log_outcome(next, result);
         });
     }

@@ -22,34 +22,31 @@ const COMMIT_POLL: Duration = Duration::from_millis(1);
 /// this must fit in the timeout of `SENTINEL FAILOVER`.
 pub const INDEX_LIMIT: Duration = Duration::from_secs(20);
 
-/// Transfers leadership to a replica that requested it. If several did, the first to be ready wins.
-///
-/// # Errors
-/// Fails if the replica does not take over.
-pub async fn hand_over(
-    executor: &ExecutorHandle,
-    turn: &Mutex<()>,
-    group: &Group,
-    to: NodeId,
-) -> Result<(), ChangeError> {
-    until_ready(group, to).await?;
-    with_writes_paused(executor, turn.try_lock(), group.transfer_to(to)).await
+/// The reason for a transfer to a given replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The replica has requested it, or this node cannot lead well.
+    Failover,
+    /// It only improves the placement of primaries.
+    Placement,
 }
 
-/// Like [`hand_over`], for an automatic transfer that only improves the placement of primaries.
+/// Transfers leadership to a replica. Of several concurrent transfers, the first to be ready wins.
 ///
 /// # Errors
-/// Also fails if the shard's copies differ, because the operator chooses between them.
-pub(super) async fn hand_over_if_copies_agree(
+/// Fails if the replica does not take over. A transfer for [`Purpose::Placement`] also fails if the
+/// shard's copies differ, because the operator chooses between them.
+pub(super) async fn hand_over(
     executor: &ExecutorHandle,
     turn: &Mutex<()>,
     group: &Group,
     to: NodeId,
+    purpose: Purpose,
 ) -> Result<(), ChangeError> {
     until_ready(group, to).await?;
     // The check comes last, because a comparison can end while the replica catches up.
     let transfer = async {
-        match copies_differ(executor).await {
+        match purpose == Purpose::Placement && copies_differ(executor).await {
             true => Err(ChangeError::Busy("the shard's copies differ".into())),
             false => group.transfer_to(to).await,
         }
