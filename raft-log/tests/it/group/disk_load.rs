@@ -414,8 +414,12 @@ fn pressure_makes_writes_wait_for_a_transfer_to_a_witness() {
 
 #[test]
 fn writes_do_not_wait_for_room_on_a_lost_witness() {
-    /// The shortest time for which proposals wait for a snapshot that does not begin.
-    const WAIT: Duration = Duration::from_secs(3);
+    /// Ends before held proposals are released. A pause of the whole process counts as one tick.
+    async fn ticks() {
+        for _ in 0..25 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
     run(async {
         let cluster = Cluster::new(|config| {
             config.election_min = Duration::from_secs(1);
@@ -442,9 +446,11 @@ fn writes_do_not_wait_for_room_on_a_lost_witness() {
         // A member counts as lost after two election timeouts.
         tokio::time::sleep(Duration::from_secs(5)).await;
         for n in 8..264 {
-            let began = Instant::now();
-            assert!(a.write(&item(n)).await);
-            assert!(began.elapsed() < WAIT, "write {n} has waited");
+            let item = item(n);
+            tokio::select! {
+                is_written = a.write(&item) => assert!(is_written),
+                () = ticks() => panic!("write {n} is held"),
+            }
         }
     });
 }
