@@ -106,8 +106,9 @@ pub struct Output {
     held: VecDeque<Held>,
     /// Total length in `buf` of the held replies.
     held_bytes: usize,
-    /// No command executes until all of `held` is released. Only meaningful while that is not empty.
-    is_limited: bool,
+    /// Number of entries at the front of `held` that must be released before a command executes.
+    /// Later ones do not count, because other clients can keep adding messages.
+    blocking: usize,
     /// Number of entries in `held` from the first one that waits for [`UNIT_END`] to the end, or 0
     /// if none waits for it.
     open: usize,
@@ -150,7 +151,8 @@ impl Output {
         self.buf = Vec::new();
         self.blobs = Blobs::default();
         self.held.clear();
-        (self.sent, self.free, self.held_bytes, self.open) = (0, 0, 0, 0);
+        (self.sent, self.free) = (0, 0);
+        (self.held_bytes, self.open, self.blocking) = (0, 0, 0);
     }
 
     /// Returns the number of bytes handed to the I/O thread but not yet written.
@@ -378,15 +380,17 @@ impl Output {
         self.held.capacity() * size_of::<Held>()
     }
 
-    /// Stops the client until its held replies are released, unless they are small.
+    /// Stops the client until the replies that it holds now are released, unless they are small.
     pub(crate) fn limit_held(&mut self) {
-        self.is_limited |= self.held_bytes() >= SMALL_BYTES;
+        if self.held_bytes() >= SMALL_BYTES {
+            self.blocking = self.held.len();
+        }
     }
 
     /// Returns whether held replies must be released before the next command executes.
     #[inline]
     pub(crate) fn holds_too_much(&self) -> bool {
-        !self.held.is_empty() && (self.is_limited || self.held.len() >= HELD_PER_CONNECTION_MAX)
+        self.blocking > 0 || self.held.len() >= HELD_PER_CONNECTION_MAX
     }
 
     /// Returns whether the I/O thread has seen the peer close its side.
@@ -429,7 +433,7 @@ impl Output {
         }
         self.held_bytes += len;
         match self.held.back_mut() {
-            None => (self.free, self.is_limited) = (start, false),
+            None => self.free = start,
             // Merge adjacent entries of these kinds. Read and write replies stay separate, so that
             // each can be replaced by an error.
             Some(last)
@@ -456,7 +460,9 @@ impl Output {
             changes_db,
         });
         // A later write commits only if an earlier one does. A read can fail on its own.
-        self.is_limited |= changes_db && kind == HeldKind::Read;
+        if changes_db && kind == HeldKind::Read {
+            self.blocking = self.held.len();
+        }
     }
 
     /// Holds all unwritten output that is not yet held as one reply that depends on `needs`.
@@ -504,6 +510,7 @@ impl Output {
             self.free += first.len;
             self.held_bytes -= first.len;
             self.held.pop_front();
+            self.blocking = self.blocking.saturating_sub(1);
             any = true;
         }
         any
@@ -514,7 +521,7 @@ impl Output {
         if !self.held.is_empty() {
             self.truncate(self.free);
             self.held.clear();
-            (self.held_bytes, self.open) = (0, 0);
+            (self.held_bytes, self.open, self.blocking) = (0, 0, 0);
         }
     }
 
@@ -596,6 +603,7 @@ impl Output {
         }
         if let Some(last) = last {
             self.held.truncate(last + 1);
+            self.blocking = self.blocking.min(self.held.len());
             self.is_cut = true;
         }
         self.held_bytes = self.buf.len() - self.free;
@@ -615,6 +623,26 @@ mod tests {
         let start = o.buf.len();
         o.buf.extend_from_slice(bytes);
         o.hold(start, JournalPos(needs), kind, 5, 0);
+    }
+
+    #[test]
+    fn later_messages_do_not_prolong_a_limit() {
+        let mut o = Output::default();
+        put(&mut o, b"w", 1, HeldKind::Write);
+        put(&mut o, &[b'm'; SMALL_BYTES], 2, HeldKind::Message);
+        o.limit_held();
+        put(&mut o, b"m", 3, HeldKind::Message);
+        o.release(JournalPos(1), |_| true);
+        assert!(o.holds_too_much());
+        o.release(JournalPos(2), |_| true);
+        assert!(!o.holds_too_much());
+
+        o.next_changes_db = true;
+        put(&mut o, b"r", 3, HeldKind::Read);
+        put(&mut o, b"m", 4, HeldKind::Message);
+        assert!(o.holds_too_much());
+        o.release(JournalPos(3), |_| true);
+        assert!(!o.holds_too_much());
     }
 
     #[test]
