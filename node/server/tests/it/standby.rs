@@ -303,6 +303,24 @@ fn the_log_of_a_standby_begins_after_its_copy() {
 }
 
 #[test]
+fn a_blocked_reader_of_a_standby_gets_the_write_that_wakes_it() {
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    succeed(&format!("create --from {from} --to {to}"));
+    let (mut writer, mut reader) = (primary(&mut east), primary(&mut west));
+    let request = holdfast_feed::Request::Read(holdfast_feed::Read {
+        block_ms: holdfast_feed::BLOCK_MS_MAX,
+        ..holdfast_feed::Read::new(Start::Last)
+    });
+    let read = std::thread::spawn(move || crate::log_reader::call(&mut reader, request));
+    wait_until("the read to end", || {
+        writer.ok("SET key 1");
+        read.is_finished()
+    });
+    let reply = read.join().expect("no panic").expect("a batch");
+    assert_ne!(Batch::decode(reply.into()).expect("valid").records, []);
+}
+
+#[test]
 fn the_log_of_a_standby_claims_only_times_whose_writes_it_has() {
     let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
     let (source, standby) = (east.primary(), west.primary());

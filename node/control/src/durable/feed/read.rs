@@ -117,7 +117,11 @@ impl Feed {
 
     /// Reads one batch of a standby's mirror. A progress marker must also cover the writes that the
     /// source has acknowledged, so a read that reaches the end of the log waits for those.
-    pub async fn read_mirror(&self, read: Read) -> Result<(Batch, Charge)> {
+    pub async fn read_mirror(&self, mut read: Read) -> Result<(Batch, Charge)> {
+        // Both reads must begin at the same entry.
+        if read.start == Start::Last {
+            read.start = Start::At(self.resolve(Start::Last).await?);
+        }
         let asked_ms = match self.read(read).await? {
             (
                 Batch {
