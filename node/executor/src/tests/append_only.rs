@@ -666,6 +666,35 @@ fn replica_reports_only_synced_offsets_with_appendfsync_always() {
     }
 }
 
+#[test]
+fn a_replicas_file_has_no_payload_that_release_1_0_cannot_read() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    crate::replication::replica_of(&mut t.ex, "primary".into(), 6379);
+    super::replication::adopt_stream(&mut t);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let link = t.ex.upstream.last_link();
+    t.ex.upstream.note_link(&t.ex.core, link, Stage::Connected);
+    // A hash with a template, in RDB version 15.
+    let mut payload = b"\x1f\x01\x01\x01f\x01v\x0f\0".to_vec();
+    payload.extend(holdfast_rdb::crc64(&payload).to_le_bytes());
+    for name in [&b"RESTORE"[..], b"RESTORE-ASKING"] {
+        let mut command = Vec::new();
+        write::command(&mut command, &[name, name, b"0", &payload]);
+        assert!(crate::replication::apply_stream(&mut t.ex, link, &command).is_some());
+    }
+    t.pass(1);
+
+    let file = files.get(&dir.join("appendonly.aof.1.incr.aof"));
+    let file = file.expect("a file");
+    assert!(!file.windows(payload.len()).any(|it| it == payload));
+    let mut again = Test::new(false);
+    let loaded = crate::replication::execute_file(&mut again.ex, &mut FileStream::default(), &file);
+    assert!(loaded.is_ok());
+    let id = again.connect();
+    again.send(id, "HGET RESTORE f\nHGET RESTORE-ASKING f\n");
+    assert_eq!(again.read(id), "$1\nv\n$1\nv\n");
+}
+
 /// A replica's append-only file must include the writes of its own clients. Clients may move to a
 /// replica before it takes over, and no other node has their writes.
 #[test]

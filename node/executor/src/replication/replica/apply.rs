@@ -30,7 +30,6 @@ use crate::table::{Entry, Run};
 use crate::{migration, scripts};
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{Flags, Foreign, Group, Outcome};
-use holdfast_rdb::DumpCodec;
 use holdfast_resp::{Limits, Parse, Proto, ReplyWriter, RequestParser, UNCHECKED_BYTES, parse_i64};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -76,7 +75,6 @@ fn has_relative_ttl(argv: &[&[u8]]) -> bool {
     let has = |words: &[&[u8]], wanted: &str| words.iter().any(|word| is(word, wanted));
     match rest {
         [_, options @ ..] if is(name, "set") => has(options, "ex") || has(options, "px"),
-        [ttl, _, options @ ..] if is(name, "restore") => *ttl != b"0" && !has(options, "absttl"),
         _ => ["expire", "pexpire", "setex", "psetex"]
             .iter()
             .any(|it| is(name, it)),
@@ -589,6 +587,8 @@ fn how_logged(core: &Core, argv: &[&[u8]]) -> Logged {
         // whether the primary is Redis or Valkey, which would not be known when the file is
         // replayed.
         Ok(entry) if entry.spec.group == Group::Module => Logged::Effects,
+        // The engine encodes a payload again if release 1.0 cannot read it.
+        Ok(entry) if entry.spec.flags.has(Flags::RESTORES) => Logged::Effects,
         Ok(entry) => match &*entry.full_name {
             "cluster|setslot" | "cluster|failover" => Logged::Nothing,
             // The same applies to `ENTRIESREAD`, which only Redis limits.
@@ -598,11 +598,8 @@ fn how_logged(core: &Core, argv: &[&[u8]]) -> Logged {
             {
                 Logged::Effects
             }
-            // Release 1.0 lacks this command, this encoding and `REPLACE`.
+            // Release 1.0 lacks this command and `REPLACE`.
             "lmovem" => Logged::Effects,
-            "restore" if argv.get(3).is_some_and(|it| DumpCodec::has_template(it)) => {
-                Logged::Effects
-            }
             "move" if argv.len() > 3 => Logged::Effects,
             _ => Logged::Whole,
         },
