@@ -514,3 +514,41 @@ fn a_replica_reports_a_script_that_cannot_read_a_value() {
     node.apply(link, encode(&[&["EVAL", script, "0"]]));
     assert_eq!(node.t.ex.upstream.unapplied(&node.t.ex.core), 1);
 }
+
+const SORT_BY_COLD_KEY: &[&str] = &["SORT", "ids", "BY", "nosort", "GET", "*", "STORE", "out"];
+
+#[test]
+fn a_replica_requests_a_command_again_if_an_undeclared_value_cannot_be_read() {
+    let mut node = Node::with_cold(1);
+    let link = node.follow();
+    node.apply(link, encode(&[&["RPUSH", "ids", "0"]]));
+    node.disk.hold_reads(true);
+    let sort = encode(&[SORT_BY_COLD_KEY]);
+    assert!(apply_stream(&mut node.t.ex, link, &sort).is_none());
+    assert_eq!(node.stats().sync_reads, 1);
+    assert_eq!(node.t.ex.upstream.unapplied(&node.t.ex.core), 0);
+    assert_eq!(node.ask("EXISTS out"), ":0\n");
+
+    node.disk.hold_reads(false);
+    node.apply(link, sort);
+    assert_eq!(node.ask("LINDEX out 0"), bulk(0));
+}
+
+#[test]
+fn only_the_first_write_that_a_stalled_disk_fails_blocks_a_replica() {
+    let script = "for i = 1, 3 do redis.pcall('APPEND', '0', 'x') end";
+    let sort = SORT_BY_COLD_KEY;
+    let units: [&[&[&str]]; 2] = [
+        &[&["EVAL", script, "0"]],
+        &[&["MULTI"], sort, sort, sort, &["EXEC"]],
+    ];
+    for unit in units {
+        let mut node = Node::with_cold(1);
+        node.ok("CONFIG SET propagation-error-behavior ignore");
+        let link = node.follow();
+        node.apply(link, encode(&[&["RPUSH", "ids", "0"]]));
+        node.disk.hold_reads(true);
+        node.apply(link, encode(unit));
+        assert_eq!(node.stats().sync_reads, 32, "{unit:?}");
+    }
+}

@@ -40,8 +40,8 @@ pub(crate) struct Incoming {
     pub parsed_db: u16,
     /// The approximate size of the open transaction. Only a durable shard counts it.
     pub queued_bytes: usize,
-    /// Whether the last command was refused for lack of memory, and can be repeated later.
-    pub lacks_memory: bool,
+    /// Why the last command was not executed, if it can be repeated later.
+    pub postponed: Option<Stop>,
     /// Whether a transaction is being executed.
     pub in_unit: bool,
     /// Whether the append-only file gets the effects of the next command or transaction instead of
@@ -134,6 +134,7 @@ impl Incoming {
 }
 
 /// Why a stream cannot be executed any further.
+#[derive(Debug)]
 pub(crate) enum Stop {
     /// The bytes cannot be parsed as commands.
     Garbled(String),

@@ -5,7 +5,7 @@ use super::cold::{awaits_values, execute_with_retries};
 use super::failed_writes::report_failed_write;
 use super::logged_sync::{log_origin, place_in_stream};
 use super::replay_script::{
-    begin_effects, feed_effects_on, keep_streamed_script, lacks_script, replay_script,
+    begin_effects, end_effects, feed_effects_on, keep_streamed_script, lacks_script, replay_script,
 };
 use super::trim_slots::trim_slots;
 use super::{Stage, Upstream};
@@ -493,8 +493,11 @@ fn execute_unit(
         (stream.seen, stream.replaying) = (pass.done, unit.len());
         return Ok(false);
     }
-    if std::mem::take(&mut stream.lacks_memory) {
-        return Err(Stop::NotForShard(LACKS_MEMORY.into()));
+    if let Some(stop) = stream.postponed.take() {
+        if by_effects && !ex.core.settings.mode.is_durable() {
+            end_effects(&mut ex.core);
+        }
+        return Err(stop);
     }
     if by_effects {
         feed_effects_on(ex, &pass.large.whole(pass.data, unit), stream.db);
@@ -681,9 +684,9 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
     let dirty = ex.core.fx.dirty();
     let fail = |ex: &mut Executor, stream: &mut Incoming, error: &str| {
         let can_repeat = is_logged && !stream.in_unit && ex.core.fx.dirty() == dirty;
-        stream.lacks_memory = can_repeat && error.starts_with("OOM ");
-        if !stream.lacks_memory {
-            report_failed_write(ex, stream.is_file, argv, error);
+        match can_repeat && error.starts_with("OOM ") {
+            true => stream.postponed = Some(Stop::NotForShard(LACKS_MEMORY.into())),
+            false => report_failed_write(ex, stream.is_file, argv, error),
         }
     };
     match entry.run {
@@ -692,8 +695,9 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 true => ex.core.table.own_words(entry.id, argv),
                 false => None,
             };
-            let db = stream.db;
-            let outcome = execute_with_retries(&mut ex.core, &mut stream.reply, |core, reply| {
+            let (db, reply) = (stream.db, &mut stream.reply);
+            let may_block = stream.is_file || stream.in_unit && ex.upstream.is_complete(&ex.core);
+            let outcome = execute_with_retries(&mut ex.core, reply, may_block, |core, reply| {
                 let room = Allowance::new(&*core.host, is_logged);
                 let foreign = Foreign {
                     argv: own_words.as_deref().unwrap_or(argv),
@@ -710,6 +714,9 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
                 // The load fails, or the next rewrite of the file would lose the write for good.
                 Err(failure) if stream.is_file => {
                     stream.refused.get_or_insert(failure.to_string());
+                }
+                Err(failure) if !stream.in_unit => {
+                    stream.postponed = Some(Stop::Unreadable(failure));
                 }
                 Err(_) | Ok(Outcome::Failed) => {
                     let error = String::from_utf8_lossy(&stream.reply).into_owned();
@@ -787,7 +794,7 @@ fn execute_streamed(ex: &mut Executor, stream: &mut Incoming, argv: &[&[u8]]) {
         }
     }
     stream.begun_ns = ex.core.observe_streamed(entry, stream.begun_ns);
-    if !stream.is_file && !stream.lacks_memory {
+    if !stream.is_file && stream.postponed.is_none() {
         if ex.core.observer.slots().is_some() {
             stream.keys = stream.keys.and(entry, argv);
         }

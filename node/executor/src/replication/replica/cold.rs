@@ -10,9 +10,11 @@ use holdfast_engine::{Mode, Outcome};
 /// The maximum number of attempts per command. A read times out after about a second.
 const ATTEMPTS_MAX: u32 = 30;
 
-/// Runs `execute`, which writes a command's reply, and repeats it while the disk stalls. That blocks
-/// the thread, and is for values that [`awaits_values`] cannot fetch: those of a file's commands, and
-/// those of undeclared keys.
+/// Runs `execute`, which writes a command's reply and may read the values that [`awaits_values`]
+/// cannot fetch: those of a file's commands, and those of undeclared keys.
+///
+/// With `may_block`, the command is repeated while the disk stalls. That blocks the thread, and is
+/// only for a write that would otherwise be the first to be lost.
 ///
 /// # Errors
 /// Fails if a value cannot be read. The command has then changed nothing.
@@ -20,6 +22,7 @@ const ATTEMPTS_MAX: u32 = 30;
 pub(super) fn execute_with_retries(
     core: &mut Core,
     reply: &mut Vec<u8>,
+    may_block: bool,
     mut execute: impl FnMut(&mut Core, &mut Vec<u8>) -> Outcome,
 ) -> Result<Outcome, Box<ReadFailure>> {
     let mut retries = 1..ATTEMPTS_MAX;
@@ -30,7 +33,8 @@ pub(super) fn execute_with_retries(
         let Some(failure) = is_unread.then(|| core.engine.take_read_failure()).flatten() else {
             return Ok(outcome);
         };
-        if matches!(failure.error, ReadError::Damaged(_)) || retries.next().is_none() {
+        let is_damaged = matches!(failure.error, ReadError::Damaged(_));
+        if is_damaged || !may_block || retries.next().is_none() {
             return Err(Box::new(failure));
         }
     }

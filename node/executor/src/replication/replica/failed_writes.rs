@@ -55,6 +55,19 @@ impl Upstream {
         }
     }
 
+    /// Returns whether no write has failed. A durable shard that is only blocked is complete.
+    pub(super) fn is_complete(&self, core: &Core) -> bool {
+        match core.settings.mode.is_durable() {
+            true => !self.has_logged_failure(),
+            false => self.unapplied.count == 0,
+        }
+    }
+
+    fn has_logged_failure(&self) -> bool {
+        let reached = self.primary().map(|up| &up.reached);
+        matches!(reached, Some(Reached::Place { refused, .. }) if refused & !BLOCKED > 0)
+    }
+
     pub(crate) fn first_unapplied(&self) -> Option<&str> {
         self.unapplied.first_error.as_deref()
     }
@@ -110,10 +123,7 @@ impl Upstream {
     /// Fails if a durable shard must not continue after a failed write. Its leader does not exit,
     /// because that could lose the entry that records the failure.
     pub(super) fn check_logged_failure(&self, core: &Core) -> Result<(), Stop> {
-        let reached = self.primary().map(|up| &up.reached);
-        let has_failed =
-            matches!(reached, Some(Reached::Place { refused, .. }) if refused & !BLOCKED > 0);
-        match has_failed && self.stops_at_failure(core, false) {
+        match self.has_logged_failure() && self.stops_at_failure(core, false) {
             true => Err(Stop::AfterFailure),
             false => Ok(()),
         }

@@ -252,16 +252,22 @@ pub(super) fn begin_effects(core: &mut Core, aof: &AppendOnly) {
     }
 }
 
+/// Ends what [`begin_effects`] began on a node that is not durable, and returns the effects.
+pub(super) fn end_effects(core: &mut Core) -> Vec<u8> {
+    let effects = core.fx.for_file().into_owned();
+    core.fx.take_bytes();
+    core.fx.reset_stream();
+    core.fx.set_enabled(core.shard.journal.wants_effects());
+    effects
+}
+
 /// Passes the executed stream `bytes` to replicas, and the collected effects to the append-only
 /// file. `db` is the stream's selected database.
 pub(super) fn feed_effects_on(ex: &mut Executor, bytes: &[u8], db: u16) {
     if ex.core.settings.mode.is_durable() {
         return;
     }
-    let mut effects = ex.core.fx.for_file().into_owned();
-    ex.core.fx.take_bytes();
-    ex.core.fx.reset_stream();
-    (ex.core.fx).set_enabled(ex.core.shard.journal.wants_effects());
+    let mut effects = end_effects(&mut ex.core);
     // Restore the stream's database for the commands that follow in the file.
     write::command(&mut effects, &["SELECT", &db.to_string()]);
     ex.feed_on_as(bytes, &effects);
@@ -327,19 +333,21 @@ impl Server for Replay<'_> {
                 }
                 let db = self.state.db;
                 ex.core.engine.set_in_script(true);
-                let outcome = execute_with_retries(&mut ex.core, reply, |core, reply| {
-                    let room = Allowance::new(&*core.host, is_logged);
-                    let foreign = Foreign {
-                        argv: own_words.as_deref().unwrap_or(argv),
-                        db,
-                        proto,
-                        now_ms: core.now.unix_ms(),
-                        rng: &mut core.rng,
-                        reply: ReplyWriter::new(reply, usize::MAX, &room),
-                        fx: &mut core.fx,
-                    };
-                    core.engine.execute_foreign(command, foreign)
-                });
+                let may_block = self.state.refused.is_none() && ex.upstream.is_complete(&ex.core);
+                let outcome =
+                    execute_with_retries(&mut ex.core, reply, may_block, |core, reply| {
+                        let room = Allowance::new(&*core.host, is_logged);
+                        let foreign = Foreign {
+                            argv: own_words.as_deref().unwrap_or(argv),
+                            db,
+                            proto,
+                            now_ms: core.now.unix_ms(),
+                            rng: &mut core.rng,
+                            reply: ReplyWriter::new(reply, usize::MAX, &room),
+                            fx: &mut core.fx,
+                        };
+                        core.engine.execute_foreign(command, foreign)
+                    });
                 ex.core.engine.set_in_script(false);
                 // The script handles the errors that also occurred on the primary.
                 if outcome.is_err() {
