@@ -109,7 +109,7 @@ impl DumpCodec {
     }
 
     /// Returns `true` if the payload's type is one of Redis 8.10's hashes with a template.
-    pub fn has_template(payload: &[u8]) -> bool {
+    fn has_template(payload: &[u8]) -> bool {
         let mut input = Input {
             bytes: payload,
             at: 0,

@@ -53,7 +53,7 @@ pub fn string_head(len: usize, out: &mut Vec<u8>) {
 /// Returns the type and the value as a file of version 80 has them.
 pub fn standard(payload: &[u8]) -> Option<(u8, &[u8])> {
     match payload {
-        [..=layout::LARGE, kind, value @ ..] => Some((*kind, value)),
+        [0..=layout::LARGE, kind, value @ ..] => Some((*kind, value)),
         _ => None,
     }
 }
