@@ -633,6 +633,7 @@ mod tests {
         assert_eq!(text(":12\r\n"), "12");
         assert_eq!(text("$3\r\na\"b\r\n"), "\"a\\\"b\"");
         assert_eq!(text("*2\r\n$-1\r\n*1\r\n:1\r\n"), "[NULL,[1]]");
+        assert_eq!(text("*2\r\n*1\r\n:1\r\n:2\r\n"), "[[1],2]");
         assert_eq!(
             text("%2\r\n:1\r\n_\r\n:2\r\n#t\r\n"),
             "{1 => (null),2 => #true}"

@@ -11,6 +11,7 @@ mod expiry;
 mod fuzz_commands;
 mod keys;
 mod loading;
+mod memory_room;
 mod newer_servers;
 mod notices;
 mod redis8_against_valkey;

@@ -80,6 +80,20 @@ fn several_elements_are_moved() {
 }
 
 #[test]
+fn a_list_that_is_rotated_whole_keeps_its_expiry_on_a_replica() {
+    for ends in ["LEFT LEFT", "LEFT RIGHT", "RIGHT LEFT", "RIGHT RIGHT"] {
+        let (mut primary, mut replica) = (Node::new(false, 1), Node::new(false, 1));
+        primary.script("RPUSH l a b c => 3\nEXPIRE l 100 => 1");
+        primary.run(&format!("LMOVEM l l {ends} EXACTLY 3 OBO"));
+        let effects = primary.fx.take_bytes();
+        let applied = replica.engine.apply(&effects, &mut replica.apply, 1);
+        assert_eq!(applied, Ok(()));
+        assert_eq!(replica.run("TTL l"), "100", "{ends}");
+        assert_eq!(replica.engine.digest(), primary.engine.digest(), "{ends}");
+    }
+}
+
+#[test]
 fn limits_cover_all_streams_of_a_read() {
     let mut node = Node::new(false, 1);
     for key in ["a", "b"] {

@@ -420,6 +420,22 @@ fn scripts_fail_before_they_exhaust_the_process() {
 }
 
 #[test]
+fn decoding_a_long_json_string_needs_room_for_its_buffers() {
+    for (len, expected) in [(300_000, ":300000"), (900_000, "not enough memory")] {
+        let mut t = Test::new();
+        t.lua.limit_memory(4 << 20);
+        let script = t.lua.compile(b"return #cjson.decode(ARGV[1])").unwrap();
+        let text = format!("\"{}\"", "x".repeat(len));
+        let progress = t.lua.start(&script, &[], &[text.as_bytes()], &mut t.server);
+        assert!(progress != Progress::Suspended);
+        let mut out = Vec::new();
+        t.lua.finish(Proto::Resp2, &mut (&mut out).into());
+        let reply = String::from_utf8_lossy(&out);
+        assert!(reply.contains(expected), "{len}: {reply}");
+    }
+}
+
+#[test]
 fn garbage_does_not_count_against_the_script_that_made_it() {
     let mut t = Test::new();
     t.lua.limit_memory(16 << 20);

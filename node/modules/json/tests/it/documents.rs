@@ -511,3 +511,18 @@ fn text_above_the_limit_is_not_written() {
         }
     }
 }
+
+#[test]
+fn a_name_and_its_string_are_measured_separately() {
+    for (name_len, len, is_above) in [(900, 900, false), (1100, 1, true), (1, 1100, true)] {
+        let (name, string) = ("n".repeat(name_len), "s".repeat(len));
+        let padding = "1,".repeat(5000);
+        let text = format!(r#"{{"{name}":"{string}","padding":[{padding}1]}}"#);
+        let document = read(text.as_bytes());
+        assert_eq!(
+            document.has_string_above(1000),
+            is_above,
+            "{name_len} {len}"
+        );
+    }
+}

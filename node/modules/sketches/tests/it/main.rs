@@ -1,6 +1,7 @@
 //! Tests of filters and sketches as key values.
 
 use holdfast_engine::boxed::module_in;
+use holdfast_engine::compare::{Budget, Cursor, Range};
 use holdfast_engine::{CuckooConfig, Mode, Rng};
 use holdfast_fixtures::Node;
 use holdfast_rdb::DumpCodec;
@@ -393,6 +394,40 @@ fn fill(node: &mut Node) -> Vec<String> {
     }
     node.run(&format!("CMS.INCRBY cms{items}"));
     ["bf", "cf", "cms", "topk", "td"].map(String::from).into()
+}
+
+#[test]
+fn a_comparison_of_copies_finds_a_changed_sketch() {
+    let digests = |node: &Node| {
+        let range = Range {
+            from: Cursor::START,
+            to: Cursor::END,
+            now_ms: node.now_ms,
+            has_member_order: true,
+        };
+        let budget = Budget {
+            ns: usize::MAX,
+            keys: usize::MAX,
+        };
+        let (keys, _) = node.engine.digest_range(&range, budget);
+        Vec::from_iter(keys.iter().map(|it| it.digest))
+    };
+    for (create, add) in [
+        ("BF.RESERVE k 0.01 50", "BF.ADD k #"),
+        ("CF.RESERVE k 64", "CF.ADD k #"),
+        ("CMS.INITBYDIM k 100 2", "CMS.INCRBY k # 1"),
+        ("TOPK.RESERVE k 20", "TOPK.ADD k #"),
+        ("TDIGEST.CREATE k", "TDIGEST.ADD k #"),
+    ] {
+        let [original, same, changed] = ["1", "1", "2"].map(|item| {
+            let mut node = node();
+            assert_eq!(node.run(create), "OK");
+            node.run(&add.replace('#', item));
+            digests(&node)
+        });
+        assert_eq!(original, same, "{add}");
+        assert_ne!(original, changed, "{add}");
+    }
 }
 
 /// A restored key must behave exactly like the original under further commands.

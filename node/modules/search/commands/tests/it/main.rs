@@ -1,5 +1,6 @@
 //! Integration tests of the search commands.
 
+mod fanout;
 mod foreign;
 mod graphs;
 mod life;

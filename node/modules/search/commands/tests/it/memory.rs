@@ -39,6 +39,14 @@ fn words(count: usize) -> String {
     (0..count).map(|n| format!("w{n},")).collect()
 }
 
+/// Returns the documents to delete ahead of `FT.DROPINDEX i DD`.
+fn early_deletions(node: &mut Node) -> Vec<Vec<u8>> {
+    let argv = ["FT.DROPINDEX", "i", "DD"].map(str::as_bytes);
+    let spec = &holdfast_engine::Engine::command(argv[0]).unwrap().spec;
+    node.engine
+        .early_deletions((spec, &argv[..]), 0, node.now_ms)
+}
+
 #[test]
 fn a_backfill_leaves_room_for_writes_and_resumes() {
     let mut node = with_index("SCHEMA a TAG");
@@ -168,12 +176,35 @@ fn long_keys_are_dropped_in_short_batches() {
     let long = "k".repeat(40_000);
     (0..10).for_each(|n| drop(node.run(&format!("HSET {long}{n} a x"))));
     settle(&mut node, PLENTY);
-    let argv = ["FT.DROPINDEX", "i", "DD"].map(str::as_bytes);
-    let spec = &holdfast_engine::Engine::command(argv[0]).unwrap().spec;
-    let keys = node
-        .engine
-        .early_deletions((spec, &argv[..]), 0, node.now_ms);
-    assert_eq!(keys.len(), 2);
+    assert_eq!(early_deletions(&mut node).len(), 2);
+}
+
+#[test]
+fn no_documents_are_deleted_ahead_of_a_drop_that_will_be_refused() {
+    let synonyms = format!(
+        "FT.SYNUPDATE i {} {}last",
+        "g".repeat(100_000),
+        words(20).replace(',', " ")
+    );
+    for (options, setup, room, is_permitted) in [
+        ("", "FT._LIST", 2, true),
+        ("", &synonyms[..], PLENTY, true),
+        ("", &synonyms[..], 2, false),
+        ("SKIPINITIALSCAN", "FT._LIST", PLENTY, false),
+    ] {
+        let mut node = with_index(&format!("{options} SCHEMA a TAG"));
+        settle(&mut node, PLENTY);
+        node.run(setup);
+        (0..300).for_each(|n| drop(node.run(&format!("HSET d{n} a x"))));
+        settle(&mut node, PLENTY);
+        ROOM_MIB.set(room);
+        let keys = early_deletions(&mut node);
+        assert_eq!(
+            keys.is_empty(),
+            !is_permitted,
+            "{options} {setup:.12} {room}"
+        );
+    }
 }
 
 #[test]
