@@ -290,3 +290,17 @@ pub(crate) fn evict_keys(ex: &mut Executor) {
         make_room(ex);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::cache_bytes_max;
+
+    #[test]
+    fn a_cache_leaves_at_most_an_eighth_of_a_large_host_unused() {
+        for gib in [2_u64, 4, 16, 512] {
+            let limit = gib << 30;
+            let unused = limit - cache_bytes_max(limit).expect("the limit is known");
+            assert!((128 << 20..=limit / 8).contains(&unused), "{gib}: {unused}");
+        }
+    }
+}

@@ -160,6 +160,35 @@ fn refusals_are_logged() {
 }
 
 #[test]
+fn the_log_shows_the_seconds_since_the_latest_refusal() {
+    let mut t = Test::new(false);
+    let (admin, user) = clients(&mut t, "+@all ~a*");
+    for (ms, age) in [(2500, "2.5"), (250, "0.25")] {
+        t.send(user, "GET b\n");
+        t.pass(ms);
+        t.send(admin, "ACL LOG\n");
+        let log = t.read(admin);
+        let mut field = log.lines().skip_while(|it| *it != "age-seconds");
+        assert_eq!(field.nth(2), Some(age), "{log}");
+    }
+}
+
+/// Tools compare these digests to find users that differ between nodes.
+#[test]
+fn the_first_report_has_a_digest_of_each_user() {
+    let digests = |rules| {
+        let mut t = Test::new(false);
+        clients(&mut t, rules);
+        let report = t.ex.partial_report();
+        assert!(report.permissions.keys().eq(["user default", "user user"]));
+        [report.settings, report.permissions].map(|it| it["user user"].clone())
+    };
+    let [first, same, other] = ["+get", "+get", "+set"].map(digests);
+    assert_eq!(first, same);
+    assert!(first[0] != other[0] && first[1] != other[1]);
+}
+
+#[test]
 fn user_directives_are_validated() {
     let of = |args: &[&str]| config::from_args(args).map_err(|e| e.reason);
     assert!(of(&["--user", "a", "on", "+eval", "-module", "~*"]).is_ok());

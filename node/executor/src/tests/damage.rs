@@ -146,3 +146,27 @@ fn a_patch_from_behind_repairs_only_unchanged_keys() {
         assert_eq!(member.digest(), supplier.digest().filter(|_| !is_outrun));
     }
 }
+
+/// Otherwise a node with much damage that no member can repair would do little else.
+#[test]
+fn the_pause_after_a_pass_grows_with_its_work() {
+    let pause_ms = |keys: u32| {
+        let mut member = Member::damaged();
+        let Member(t, group) = &mut member;
+        let cold = t.ex.core.engine.cold_key(0, b"k").unwrap().cold;
+        for key in (0..keys).map(u32::to_be_bytes) {
+            t.ex.core.engine.load_cold_key(0, &key, None, &cold);
+        }
+        let mut has_work = |ms| {
+            t.pass(ms);
+            t.ex.snapshot.damage.tick(&t.ex.core);
+            t.request(NextDamaged(group.clone())).flatten().is_some()
+        };
+        assert!(has_work(0));
+        while has_work(0) {}
+        let mut times_ms = (10..60_000).step_by(10);
+        times_ms.find(|_| has_work(10)).expect("another pass")
+    };
+    let (short, long) = (pause_ms(0), pause_ms(10_000));
+    assert!(short >= 1000 && long > short + 200, "{short}, {long} ms");
+}

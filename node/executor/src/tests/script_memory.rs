@@ -2,6 +2,7 @@
 
 use super::Test;
 use crate::core::host::Host;
+use holdfast_engine::catalog::Kind;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -80,5 +81,29 @@ fn only_large_scripts_fail_near_the_hosts_limit() {
         t.send(id, &format!("{command}\n"));
         let reply = t.read(id);
         assert!(reply.contains(part), "{command}: {reply}");
+    }
+}
+
+#[test]
+fn functions_work_again_once_the_library_that_does_not_fit_is_deleted() {
+    let mut t = Test::new(false);
+    let id = t.connect();
+    for (name, len) in [("small", "1"), ("large", "2e7")] {
+        let library = format!(
+            "#!lua name={name}\nlocal s = ('x'):rep({len}) \
+             redis.register_function('{name}', function() return #s end)"
+        );
+        let catalog = &mut t.ex.core.engine.catalog;
+        assert!(catalog.put(Kind::Library, library.as_bytes()).is_ok());
+    }
+    for (command, start) in [
+        ("FCALL small 0\n", "-OOM "),
+        ("FUNCTION DELETE large\n", "+OK\n"),
+        ("FCALL small 0\n", ":1\n"),
+    ] {
+        t.ex.core.host = Box::new(Shrinking(AtomicU64::new(46)));
+        t.send(id, command);
+        let reply = t.read(id);
+        assert!(reply.starts_with(start), "{command}: {reply}");
     }
 }

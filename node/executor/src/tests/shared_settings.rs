@@ -7,7 +7,8 @@ mod rollback;
 use super::Test;
 use super::durable_server::Server;
 use crate::connection::Close;
-use crate::settings::{Feed, Outcome, Received, Standing, State, UNCERTAIN};
+use crate::core::host::Now;
+use crate::settings::{Feed, Outcome, Received, Snapshot, Standing, State, Tree, UNCERTAIN};
 use std::sync::Arc;
 
 fn attach(t: &mut Test) -> Arc<Feed> {
@@ -162,4 +163,21 @@ fn messages_wait_for_the_commit_and_follow_a_reply_that_waits_for_the_quorum() {
     let reply = t.read(client);
     let places = ["*4\n+OK", "message", "invalidate"].map(|it| reply.find(it));
     assert!(places[0] == Some(0) && places.is_sorted(), "{reply}");
+}
+
+/// The saved times of revocations are Unix times, which a step of the wall clock makes wrong.
+#[test]
+fn saved_settings_are_replaced_only_after_the_wall_clock_has_been_set() {
+    let at = |unix_s: u64, mono_s: u64| {
+        let now = Now {
+            unix_us: unix_s * 1_000_000,
+            mono_us: mono_s * 1_000_000,
+        };
+        Snapshot::default().next(State::default(), Tree::default(), now)
+    };
+    let saved = at(1000, 10);
+    for (unix_s, can_append) in [(1060, true), (1061, false), (940, false)] {
+        let lines = at(unix_s, 70).state_text_since(&saved);
+        assert_eq!(lines.is_some(), can_append, "{unix_s}");
+    }
 }

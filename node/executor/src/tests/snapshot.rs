@@ -1,6 +1,7 @@
 //! Tests of snapshots: what they wait for, and what they must not include.
 
 use super::Test;
+use super::memory_room::Tight;
 use crate::connection::State;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
@@ -749,6 +750,24 @@ fn a_huge_value_is_copied_at_the_pace_of_the_disk_unless_it_hangs() {
             }
         }
         assert!(!waits(&t), "{hangs}");
+    }
+}
+
+#[test]
+fn a_huge_value_waits_for_a_slow_replica_only_if_memory_is_short() {
+    for (room, is_short) in [(1 << 30, false), (8 << 20, true)] {
+        let mut t = Test::new(false);
+        t.ex.core.host = Box::new(Tight(room));
+        let value = Value::Str(StrValue::new(&vec![b'v'; 24 << 20]));
+        assert!(t.ex.core.engine.load_key(0, b"huge", None, value));
+        // Nothing drains this sink.
+        let sink = Box::new(RdbSink::new(RdbVersion::V80));
+        t.ex.core.engine.snapshot_begin(SlotFilter::All, sink);
+        let writer = t.connect();
+        t.send(writer, "SETRANGE huge 0 w\n");
+        (0..100).for_each(|_| t.pass(0));
+        assert_eq!(t.read(writer), if is_short { "" } else { ":25165824\n" });
+        assert!(t.ex.core.engine.snapshots_pending() < 2 * room);
     }
 }
 

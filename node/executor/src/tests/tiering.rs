@@ -3,15 +3,23 @@
 use super::Test;
 use crate::connection::ConnId;
 use crate::core::host::Host;
+use crate::durability::apply_committed;
 use crate::executor::{TierIo, TierState, TierStats};
+use crate::journal::quorum::QuorumJournal;
 use crate::persistence::command_stream::{FileEnd, FileStream};
 use crate::replication::replica::Stage;
 use crate::replication::{apply_stream, execute_file, replica_of};
 use crate::settings::config_command::set_directives;
+use holdfast_ids::{MemberId, ShardId, ShardRole};
+use holdfast_raft_log::Committed;
 use holdfast_raft_log::disk::MemDisk;
+use holdfast_shard::entry::{Body, Entry, Level};
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::ShardSlots;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot::error::TryRecvError;
 
 /// Its used memory is that of the engine's entries.
 pub(super) struct DiskHost(pub Arc<MemDisk>);
@@ -551,4 +559,31 @@ fn only_the_first_write_that_a_stalled_disk_fails_blocks_a_replica() {
         node.apply(link, encode(unit));
         assert_eq!(node.stats().sync_reads, 32, "{unit:?}");
     }
+}
+
+#[test]
+fn a_follower_is_woken_when_the_cold_value_of_its_next_entry_arrives() {
+    let mut node = Node::with_cold(1);
+    let replica = Replica::new(MemberId([1; 20]), ShardSlots::new(ShardId([3; 20])));
+    let journal = QuorumJournal::new(replica, Default::default());
+    node.t.ex.set_journal(journal.into());
+    node.t.ex.on_role(ShardRole::Replica, 1);
+    let effects = encode(&[&["APPEND", "0", "x"]]);
+    let entry = Entry::new(0, Body::Effects(effects.into()));
+    let entry = Committed {
+        index: 1,
+        term: 1,
+        leader: MemberId([2; 20]),
+        payload: entry.encode(Level::FIRST).ok(),
+    };
+    node.disk.hold_reads(true);
+    let batch = apply_committed(&mut node.t.ex, [entry].into());
+    let mut ready = batch.ready.expect("the entry waits");
+    node.t.drive(3, 10);
+    assert_eq!(ready.try_recv(), Err(TryRecvError::Empty));
+
+    node.disk.hold_reads(false);
+    node.until(|_| ready.try_recv() == Err(TryRecvError::Closed));
+    assert!(apply_committed(&mut node.t.ex, batch.rest).is_plain());
+    assert_eq!(node.stats().sync_reads, 0);
 }

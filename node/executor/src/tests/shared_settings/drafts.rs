@@ -6,6 +6,7 @@ use crate::mailbox::Ask;
 use crate::requests::{ConcludeDraft, DraftUpkeep, ProposeDraft};
 use crate::settings::{self, Feed, Received};
 use crate::tests::access::OneFile;
+use holdfast_config::Config;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -376,15 +377,34 @@ fn a_change_before_replication_is_switched_on_takes_no_turn() {
     assert!(t.ex.core.config.yes("replicate-settings"));
 }
 
-#[test]
-fn a_postponed_rewrite_keeps_an_edit() {
-    let dir = std::env::temp_dir().join(format!("holdfast-postponed-{}", std::process::id()));
+/// Returns the configuration from a file with this text. Each test needs its own `name`.
+fn config_from_file(name: &str, text: &str) -> Config {
+    let dir = std::env::temp_dir().join(format!("holdfast-{name}-{}", std::process::id()));
     // `OneFile` accepts only this name.
     let path = dir.join("users.acl");
     std::fs::create_dir_all(&dir).unwrap();
-    std::fs::write(&path, "durability quorum\ncluster-enabled yes\n").unwrap();
+    std::fs::write(&path, text).unwrap();
     let config = crate::config::from_args(&[path.to_str().unwrap()]).unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
+    config
+}
+
+#[test]
+fn a_rewrite_for_debug_keeps_an_edit_since_the_last_rewrite() {
+    let config = config_from_file("debug", "enable-debug-command yes\n");
+    let (mut t, file) = (Test::of(false, config), OneFile::default());
+    t.ex.core.host = Box::new(file.clone());
+    let client = t.connect();
+    t.send(client, "CONFIG REWRITE\n");
+    *file.lock() = Some(b"# edited\n".to_vec());
+    t.send(client, "DEBUG CONFIG-REWRITE-FORCE-ALL\n");
+    assert_eq!(t.read(client), "+OK\n+OK\n");
+    assert!(has(&file, "# edited") && has(&file, "maxmemory"));
+}
+
+#[test]
+fn a_postponed_rewrite_keeps_an_edit() {
+    let config = config_from_file("postponed", "durability quorum\ncluster-enabled yes\n");
     for is_edited in [false, true] {
         let mut server = Server::new();
         let t = &mut server.nodes[0].t;
