@@ -113,3 +113,24 @@ impl IoMeter {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise idle connections would keep their reservations, and use up those of all others.
+    #[test]
+    fn a_reservation_ends_when_its_command_reaches_the_executor() {
+        // No bytes are passed on if the command fits into the buffer that its batch keeps.
+        for passed in [0, 1 << 20] {
+            let accounts = IoAccounts::default();
+            accounts.set_limits(SMALL_BYTES as u64, usize::MAX);
+            let [mut first, mut second] = [(); 2].map(|()| IoMeter::new(accounts.clone()));
+            assert!(first.admits(SMALL_BYTES));
+            let charges = first.pass_on(passed);
+            assert!(!second.admits(SMALL_BYTES));
+            drop(charges);
+            assert!(second.admits(SMALL_BYTES), "{passed}");
+        }
+    }
+}

@@ -804,4 +804,19 @@ mod tests {
         t.ex.pubsub.outgoing.drop_lost(|_, _| true);
         assert_eq!(t.ex.pubsub.outgoing.bytes, 0);
     }
+
+    /// Charged memory does not count against `maxmemory`, so an excessive charge would hide data.
+    #[test]
+    fn a_dropped_subscription_is_charged_for_its_name_until_it_is_reported() {
+        let (mut t, account, name) = (Test::new(false), Account::default(), [b'c'; 1000]);
+        let (id, mut channels) = (t.connect(), Channels::new(&account));
+        let c = &mut t.ex.core.conns[id];
+        channels.subscribe(c, Kind::Channel, &name);
+        let subscribed = account.get();
+        assert!(channels.take_changed(true, || 0).is_empty());
+        channels.unsubscribe(c, Kind::Channel, &name);
+        assert!((name.len() as u64..subscribed).contains(&account.get()));
+        assert_eq!(channels.take_changed(true, || 0).len(), 1);
+        assert_eq!(account.get(), 0);
+    }
 }

@@ -657,6 +657,21 @@ fn a_request_to_all_shards_stops_waiting_for_a_failed_node() {
 }
 
 #[test]
+fn a_query_of_all_shards_is_cancelled_as_soon_as_its_client_leaves() {
+    let mut cluster = cluster();
+    cluster.stall(&[(0, 1)]);
+    let clients = [0; 2].map(|node| cluster.connect(node));
+    for client in clients {
+        assert_eq!(cluster.say(client, "TS.QUERYINDEX a=b"), "");
+    }
+    for ((_, id), is_any_left) in clients.into_iter().zip([true, false]) {
+        cluster.nodes[0].t.ex.on_closed(id);
+        cluster.run();
+        assert_eq!(cluster.nodes[0].t.ex.fan_outs.is_active(), is_any_left);
+    }
+}
+
+#[test]
 fn the_answers_to_a_request_to_all_shards_are_limited_to_a_gibibyte() {
     let (mut cluster, mut reply) = (cluster(), Vec::new());
     let ex = &mut cluster.nodes[0].t.ex;

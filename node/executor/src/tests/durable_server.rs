@@ -168,6 +168,13 @@ impl Server {
         self.settle();
     }
 
+    /// Returns the links that `from` has opened to `to`, by their IDs at `from`.
+    pub fn links(&self, from: usize, to: usize) -> Vec<LinkId> {
+        let wires = self.wires.iter();
+        let between = wires.filter(|it| (it[0].0, it[1].0) == (from, to));
+        between.map(|it| it[0].1).collect()
+    }
+
     /// Returns the number of bytes that wait on stalled links.
     pub fn backlog_bytes(&self) -> usize {
         let sizes = self.backlog.iter().map(|(_, message)| match message {

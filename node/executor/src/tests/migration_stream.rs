@@ -1,9 +1,11 @@
 //! Tests of what a slot migration sends, and of how fast its target accepts it.
 
 use super::Test;
+use super::memory_room::Tight;
 use crate::connection::{ConnId, State};
 use crate::migration::exec::{Flow, PauseId};
 use crate::migration::stream::KeyForm;
+use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_ids::{JobId, ShardId, SlotRanges};
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
@@ -151,6 +153,30 @@ fn only_a_shard_without_slots_receives_the_libraries_that_it_lacks() {
             "{replies}"
         );
         assert_eq!(t.entries().concat().matches("#!lua").count(), logged);
+    }
+}
+
+/// The list of many short definitions, such as dictionary words, needs more memory than their text.
+#[test]
+fn an_export_fails_if_its_search_definitions_cannot_be_copied() {
+    for (count, fits) in [(100, true), (100_000, false)] {
+        let (mut t, _) = leader(true);
+        for n in 0..count {
+            let name = format!("{n:010}");
+            let definition = Scoped {
+                db: 0,
+                name: name.as_bytes(),
+                body: b"",
+            };
+            let catalog = &mut t.ex.core.engine.catalog;
+            assert!(catalog.put(Kind::Search, &definition.to_text()).is_ok());
+        }
+        t.ex.core.host = Box::new(Tight(8 << 20));
+        let ((out, _sent), slots) = (tokio::sync::mpsc::unbounded_channel(), SlotRanges::all());
+        let (ex, form) = (&mut t.ex, KeyForm::Chunks);
+        let keys = crate::migration::begin_export(ex, JOB, &slots, form, out, Arc::default());
+        assert_eq!(keys, Some(0));
+        assert_eq!(crate::migration::export_step(ex, JOB).is_some(), fits);
     }
 }
 

@@ -2,9 +2,12 @@
 
 use super::Test;
 use super::durable_server::Server;
+use crate::connection::flow::Flow;
+use crate::connection::forward_queue::lane::Command;
 use crate::connection::{AcceptInfo, Close, ConnId, State};
 use crate::core::budget::STALL_MS;
 use crate::journal::MIB;
+use std::sync::Arc;
 
 /// The size of a large value.
 const LEN: usize = MIB / 2;
@@ -301,6 +304,35 @@ fn closed_connections_do_not_count_towards_maxclients() {
     assert!(!t.ex.on_input_over(clients[0].0));
     t.connect();
     assert!(t.ex.on_accept(AcceptInfo::default()).is_err());
+}
+
+/// The I/O thread's message about the hang-up can arrive after the client's newer write.
+#[test]
+fn an_abandoned_write_goes_first_once_an_io_thread_has_seen_its_client_close() {
+    let (mut t, flow) = (Test::new(false), Arc::new(Flow::default()));
+    let [admin, open, closed] = [(); 3].map(|()| t.connect());
+    t.ex.core.conns[closed].out.write_elsewhere(flow.clone());
+    t.send(admin, "CLIENT PAUSE 10000 WRITE\n");
+    t.send(open, "SET other v\n");
+    t.send(closed, "SET k old\n");
+    flow.on_hang_up();
+    t.send(open, "SET k new\n");
+    t.send(admin, "CLIENT UNPAUSE\n");
+    (0..4).for_each(|_| t.pass(0));
+    t.send(open, "GET k\n");
+    assert_eq!(t.read(open), "+OK\n+OK\n$3\nnew\n");
+}
+
+#[test]
+fn short_forwarded_commands_are_charged_with_their_bookkeeping() {
+    const COUNT: usize = 500;
+    let mut server = Server::new();
+    let client = server.connect(1);
+    server.stall(&[(1, 0)]);
+    assert_eq!(server.ask(client, &"INCR n\n".repeat(COUNT)), "");
+    let core = &mut server.nodes[1].t.ex.core;
+    core.settle_accounts();
+    assert!(core.budget.waiting_bytes() >= (COUNT * size_of::<Command>()) as u64);
 }
 
 #[test]

@@ -3,11 +3,14 @@
 //! In a cluster, the keys `b`, `k` and `a` are on the nodes 0, 1 and 2.
 
 use super::cluster_forwarding::{SLOT_OF_K, show_owners, third_of};
-use super::durable_server::{PROXY, Server, name};
+use super::durable_server::{PROXY, Server, endpoints, name};
+use crate::forwarding::proxy::KnownNode;
+use crate::forwarding::proxy::turn::on_feed_message;
+use crate::forwarding::proxy::wire::Type;
 use crate::pubsub::remote::Published;
 use crate::settings::node_login;
 use holdfast_acl::PasswordHash;
-use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_ids::{SLOTS, ShardId, SlotSet};
 
 /// Returns a durable server whose proxy logs in as `default`, or as the restricted user `px`.
 fn server(user: &'static str) -> Server {
@@ -129,6 +132,21 @@ fn a_reply_for_all_keys_waits_until_every_primary_has_confirmed_its_slots() {
             assert_eq!(cluster.output(client), expected);
         }
     }
+}
+
+#[test]
+fn a_reply_that_waits_for_confirmation_is_charged_with_its_size() {
+    const LEN: usize = 50_000;
+    let mut cluster = cluster();
+    let set = format!("SET {{k}}{} v", "x".repeat(LEN));
+    assert_eq!(cluster.say_at(1, &set), "+OK");
+    let client = cluster.connect(PROXY);
+    cluster.stall(&[(PROXY, 1)]);
+    assert_eq!(cluster.say(client, "KEYS *"), "");
+    cluster.stall(&[(0, PROXY)]);
+    assert_eq!(cluster.output(client), "");
+    let bytes = cluster.nodes[PROXY].t.ex.core.conns[client.1].buffer_bytes();
+    assert!((LEN..5 * LEN).contains(&bytes), "{bytes}");
 }
 
 #[test]
@@ -373,6 +391,62 @@ fn a_node_or_proxy_that_missed_a_flush_does_not_restore_the_scripts() {
             assert_eq!(found, [false, true], "{user} {absent} {node}");
         }
     }
+}
+
+/// Returns a proxy of two sites, whose only nodes are 0 and 1. The first site is the source.
+fn two_sites() -> Server {
+    let mut sites = Server::starting();
+    for leader in [1, 0] {
+        for (at, node) in sites.nodes.iter_mut().enumerate() {
+            node.is_alive = at == leader;
+        }
+        sites.elect(leader);
+        let core = &mut sites.nodes[leader].t.ex.core;
+        core.shard.served.own(SlotSet::full());
+    }
+    sites.add_proxy("default", false);
+    let forwarding = &mut sites.nodes[PROXY].t.ex.forwarding;
+    forwarding.proxy_mut().unwrap().sites.has_standby = true;
+    for (site, it) in endpoints().into_iter().enumerate().take(2) {
+        let node = KnownNode {
+            site,
+            id: it.node,
+            shard: ShardId(it.node.0),
+            host: it.host,
+            port: it.port,
+        };
+        forwarding.set_known_nodes(site, vec![node]);
+    }
+    sites.nodes[1].is_alive = true;
+    sites.wait(200);
+    report_source(&mut sites, 0, 1);
+    sites
+}
+
+/// Tells the proxy that `node` is the source in this generation of the pairing.
+fn report_source(sites: &mut Server, node: usize, generation: u64) {
+    let (id, generation) = (1u64.to_le_bytes(), generation.to_le_bytes());
+    let message = [&[Type::SiteRole as u8][..], &id, &generation, &[1]].concat();
+    for link in sites.links(PROXY, node) {
+        assert!(on_feed_message(&mut sites.nodes[PROXY].t.ex, link, &message).is_ok());
+    }
+    sites.wait(200);
+}
+
+#[test]
+fn a_proxy_shares_scripts_and_flushes_only_with_its_active_site() {
+    let mut sites = two_sites();
+    assert_eq!(sites.say_at(PROXY, "EVAL return(1) 0"), ":1");
+    report_source(&mut sites, 1, 2);
+    assert_eq!(sites.say_at(PROXY, "EVAL return(2) 0"), ":2");
+    let scripts = ["return(1)", "return(2)"];
+    assert_eq!(scripts_exist(&sites, 0, scripts), [true, false]);
+    assert_eq!(sites.say_at(0, "SCRIPT FLUSH"), "+OK");
+    for node in [1, PROXY] {
+        assert_eq!(scripts_exist(&sites, node, scripts), [true; 2], "{node}");
+    }
+    assert_eq!(sites.say_at(1, "SCRIPT FLUSH"), "+OK");
+    assert_eq!(scripts_exist(&sites, PROXY, scripts), [false; 2]);
 }
 
 #[test]

@@ -280,6 +280,19 @@ fn a_replica_sends_no_ask_for_a_script_that_may_write() {
     );
 }
 
+/// The cursor of `CLUSTERSCAN` selects a slot as a shard channel does, but the command reads keys.
+#[test]
+fn a_cluster_that_is_down_serves_shard_channels_but_no_scan() {
+    let mut t = in_cluster();
+    let me = NodeId([1; 20]);
+    let mut routing = Routing::new(me, vec![end(me)], (0..16384).map(|slot| (slot, 0)));
+    (routing.state_ok, routing.pubsubshard_when_down) = (false, true);
+    t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+    let client = t.connect();
+    t.send(client, "SPUBLISH k m\nCLUSTERSCAN 0-{k}-0\n");
+    assert_eq!(t.read(client), ":0\n-CLUSTERDOWN The cluster is down\n");
+}
+
 /// The control thread's requests do not pass the checks of a client's command.
 #[test]
 fn a_slot_does_not_look_empty_to_a_migration_while_loading() {

@@ -6,14 +6,15 @@ use crate::connection::{Close, ConnId};
 use crate::durability::{apply_committed, take_leadership};
 use crate::journal::mock_group::{Group, ME};
 use crate::journal::quorum::QuorumJournal;
+use crate::migration::slot_change_refusal;
 use crate::replication::primary::Stage;
 use crate::requests::{NotePeerReport, ReportStandby};
 use holdfast_feed::{Position, Tag};
-use holdfast_ids::ShardId;
+use holdfast_ids::{ShardId, SlotRanges};
 use holdfast_raft_log::{Committed, Leadership, LeadershipId};
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
-use holdfast_slot_migration::ShardSlots;
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use holdfast_standby::{Action, Change, Key, Progress, Report, Request, Role, Terms};
 use std::sync::Arc;
 
@@ -190,6 +191,40 @@ fn writes_stop_when_the_demotion_is_proposed() {
 
     assert_eq!(site.change(Action::Resume), "+OK\n");
     assert_eq!(site.run("SET k w\n"), "+OK\n");
+}
+
+#[test]
+fn slots_change_only_in_ways_that_the_standby_can_follow() {
+    #[track_caller]
+    fn check(refusal: Option<&str>, reason: &str) {
+        assert!(refusal.is_some_and(|it| it.contains(reason)), "{refusal:?}");
+    }
+    let slots = SlotRanges::single(7);
+    let assign = SlotRecord::Assign { slots, taken: 1 };
+    let mut site = Site::new();
+    assert_eq!(slot_change_refusal(&site.t.ex, &assign), None);
+
+    site.propose(Action::Pair {
+        generation: 1,
+        copy: 1,
+        terms: terms(),
+    });
+    check(site.t.ex.move_refusal(Some(OWN)), "finished its copy");
+    assert_eq!(site.run(""), "+OK\n");
+    check(site.t.ex.move_refusal(Some(OWN)), "finished its copy");
+
+    assert_eq!(site.change(Action::Copied), "+OK\n");
+    let (ex, unpaired) = (&site.t.ex, ShardId([1; 20]));
+    assert_eq!(ex.move_refusal(Some(OWN)), None);
+    check(ex.move_refusal(Some(unpaired)), "without a standby");
+    check(
+        slot_change_refusal(ex, &assign).as_deref(),
+        "can only follow",
+    );
+
+    site.change(Action::Demote);
+    site.follow();
+    check(site.t.ex.move_refusal(Some(OWN)), "Change them there");
 }
 
 #[test]

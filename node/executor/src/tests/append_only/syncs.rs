@@ -134,6 +134,22 @@ fn a_sync_waits_for_further_clients_only_for_a_moment() {
     assert_eq!(turns, Some(4));
 }
 
+#[test]
+fn a_write_waits_while_the_disk_is_behind_and_runs_when_it_has_caught_up() {
+    let (mut t, disk) = node_on_slow_disk();
+    let id = t.connect();
+    append(&mut t, &vec![0; 33 << 20], 100);
+    t.drive(1, 0);
+    t.send(id, "SET k v\n");
+    t.drive(1, 0);
+    assert_eq!(t.ex.core.engine.stored_len(), 0);
+    for _ in 0..4 {
+        disk.finish();
+        t.drive(1, 0);
+    }
+    assert_eq!(t.read(id), "+OK\n");
+}
+
 /// A replica pauses the replication stream while its disk is slow, because nothing else limits the
 /// data waiting to be written to disk.
 #[test]
