@@ -213,6 +213,9 @@ mod tests {
     use super::*;
     use crate::disk::{Disk, StdDisk};
 
+    /// Held by the tests that use [`OPEN`], because they would close each other's files.
+    static USES_OPEN: Mutex<()> = Mutex::new(());
+
     fn extent(file: &Arc<DirectFile>, offset: usize, len: usize) -> Extent {
         Extent {
             file: file.clone(),
@@ -224,6 +227,7 @@ mod tests {
     /// The batch is larger than the AIO queue, and its last reads cross the end of the file.
     #[test]
     fn unaligned_reads_return_their_bytes() {
+        let _alone = lock(&USES_OPEN);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let content = Vec::from_iter((0..30_001).map(|n| (n % 251) as u8));
@@ -271,6 +275,20 @@ mod tests {
         keep_open(&other, last, limit);
         assert!(lock(&other.descriptor).is_none());
         check();
+    }
+
+    #[test]
+    fn the_oldest_files_are_closed_beyond_an_eighth_of_the_descriptors() {
+        let _alone = lock(&USES_OPEN);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let files = Vec::from_iter((0..130).map(|_| DirectFile::new(file.path().to_owned())));
+        for it in &files {
+            keep_open(it, Descriptor::buffered(it.path()).unwrap(), 1024);
+        }
+        let closed = (0..files.len()).filter(|n| lock(&files[*n].descriptor).is_none());
+        let closed = Vec::from_iter(closed);
+        lock(&OPEN).clear();
+        assert_eq!(closed, [0, 1]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Tests for individual messages: votes, updates, pub/sub and invalid input.
 
-use super::{lead, owning, quorum, third, three_shards, two_quorum_shards};
+use super::{half, lead, owning, quorum, third, three_shards, two_quorum_shards};
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::wire::{
     Body, DropReason, Extensions, ForgottenNode, Gossip, HeaderOut, HoldfastInfo, Membership,
@@ -305,6 +305,65 @@ fn told(node: NodeId) -> Gossip<'static> {
         bus_port: 17002,
         flags: flags::PRIMARY,
         other_port: 0,
+    }
+}
+
+/// Delivers a ping with `entry` from node 3 of [`two_quorum_shards`] to its primary, and returns
+/// the primary's actions.
+fn gossip_from_replica(world: &mut World, entry: Gossip<'_>) -> Vec<Action> {
+    let (now, slots, bus) = (world.now, half(false), &mut world.buses[2]);
+    let header = HeaderOut {
+        replica_of: Some(name(2)),
+        flags: flags::REPLICA | flags::MYSELF,
+        current_epoch: 0,
+        config_epoch: bus.myself().epoch,
+        ..forged(3, &slots)
+    };
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let packet = encode_ping(MessageType::Ping, &header, &[entry], None);
+    bus.on_packet(link, &packet, now).unwrap();
+    drain(bus, now)
+}
+
+/// A peer also gossips about the receiver if it suspects it, with an address that may be stale.
+#[test]
+fn node_adopts_only_an_address_that_a_peer_has_dialed() {
+    let mut world = two_quorum_shards();
+    for (flags, expected) in [
+        (flags::PRIMARY | flags::PFAIL, "127.0.0.1"),
+        (flags::MYSELF | flags::NOADDR, "192.0.2.1"),
+    ] {
+        let entry = Gossip {
+            address: "192.0.2.1",
+            flags,
+            ..told(name(2))
+        };
+        gossip_from_replica(&mut world, entry);
+        assert_eq!(world.buses[2].myself().ip, expected);
+    }
+}
+
+#[test]
+fn small_cluster_names_the_successor_of_a_reported_node_once_per_timeout() {
+    let mut world = two_quorum_shards();
+    world.kill(0);
+    lead(&mut world, 1, 0, half(true));
+    let is_update = |action: &Action| match action {
+        Action::Send { packet, .. } => {
+            decode(packet).unwrap().body.message_type() == MessageType::Update
+        }
+        _ => false,
+    };
+    for _ in 0..5 {
+        for is_answered in [true, false] {
+            let report = Gossip {
+                flags: flags::PRIMARY | flags::PFAIL,
+                ..told(name(0))
+            };
+            let actions = gossip_from_replica(&mut world, report);
+            assert_eq!(actions.iter().any(is_update), is_answered);
+        }
+        world.now.mono_ms += quorum(2).node_timeout_ms;
     }
 }
 

@@ -87,6 +87,20 @@ fn only_a_node_that_cannot_reach_a_successor_is_told_by_all() {
 }
 
 #[test]
+fn each_lost_node_is_dialed_less_often_if_many_are_lost() {
+    let dials = |lost: usize| {
+        let mut world = cluster();
+        (1..=lost).for_each(|n| world.kill(n));
+        let actions = actions(&mut world, |it| it.run(2000));
+        let is_dial = |it: &&String| it.starts_with("0 Connect") && it.contains("port: 17001");
+        actions.iter().filter(is_dial).count()
+    };
+    let (alone, among_many) = (dials(1), dials(SHARDS - 1));
+    assert!(alone >= 15, "{alone}");
+    assert!((4..=5).contains(&among_many), "{among_many}");
+}
+
+#[test]
 fn gossip_about_recent_pongs_replaces_most_pings() {
     const NODES: usize = 24;
     let mut world = World::new(NODES, |n| BusConfig {

@@ -234,3 +234,10 @@ impl SpillSink for Sink<'_> {
         Some(record)
     }
 }
+
+#[cfg(all(test, not(madsim)))]
+impl Spiller {
+    pub fn is_urgent(&self) -> Option<bool> {
+        self.writers.last().map(Writer::is_urgent)
+    }
+}

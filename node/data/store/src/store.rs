@@ -369,3 +369,11 @@ fn pending<T>(cx: &Context<'_>, has_more: bool) -> Poll<T> {
     }
     Poll::Pending
 }
+
+#[cfg(all(test, not(madsim)))]
+impl Store {
+    /// Returns whether the segment being spilled is urgent, if there is one.
+    pub(crate) fn is_urgent(&self) -> Option<bool> {
+        self.work.spiller.is_urgent()
+    }
+}

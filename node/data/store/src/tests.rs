@@ -1,13 +1,19 @@
 //! A store with a real engine. Each resident value counts as [`VALUE_BYTES`] of memory.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use holdfast_engine::tier::{ColdKey, ReadError};
 use holdfast_engine::{Call, Effects, Engine, EngineConfig, Rng};
 use holdfast_raft_log::Attachments;
-use holdfast_raft_log::disk::{Crash, MemDisk, StdDisk};
+use holdfast_raft_log::disk::{
+    Crash, DirEntry, DirectRead, Disk, DiskFile, DiskFuture, DiskLock, Extent, MemDisk, OpenMode,
+    Pacer, StdDisk,
+};
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::Proto;
 
@@ -391,6 +397,97 @@ fn a_damaged_segment_gives_up_its_good_records() {
     node.check();
 }
 
+/// A disk on which direct reads fail for one block of the first file that is read.
+struct BadSector(MemDisk, OnceLock<PathBuf>);
+
+impl BadSector {
+    const START: u64 = 5 * 4096;
+    const END: u64 = Self::START + 4096;
+
+    fn overlaps(offset: u64, len: u64) -> bool {
+        offset < Self::END && offset + len > Self::START
+    }
+}
+
+impl Disk for BadSector {
+    fn read_blocking(&self, extent: Extent, timeout: Duration) -> io::Result<Bytes> {
+        let path = extent.file.path();
+        let is_damaged = self.1.get_or_init(|| path.to_owned()) == path;
+        match is_damaged && Self::overlaps(extent.offset, extent.len as u64) {
+            true => Err(io::ErrorKind::InvalidData.into()),
+            false => self.0.read_blocking(extent, timeout),
+        }
+    }
+
+    fn read_direct(&self, reads: &mut Vec<DirectRead>) {
+        for read in reads.drain(..) {
+            read.complete(|extent| self.read_blocking(extent, Duration::ZERO));
+        }
+    }
+
+    fn pacer(&self) -> &Pacer {
+        self.0.pacer()
+    }
+
+    fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>> {
+        self.0.open(path, mode)
+    }
+
+    fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+        self.0.remove(path)
+    }
+
+    fn remove_dir_all<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+        self.0.remove_dir_all(path)
+    }
+
+    fn create_dir_all<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+        self.0.create_dir_all(path)
+    }
+
+    fn list<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Vec<DirEntry>> {
+        self.0.list(path)
+    }
+
+    fn stat<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Option<DirEntry>> {
+        self.0.stat(path)
+    }
+
+    fn sync_dir<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+        self.0.sync_dir(path)
+    }
+
+    fn lock<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Box<dyn DiskLock>> {
+        self.0.lock(path)
+    }
+}
+
+#[test]
+fn a_bad_sector_costs_only_the_records_that_it_touches() {
+    let disk = Arc::new(BadSector(MemDisk::new(), OnceLock::new()));
+    let mut node = Node::new(Attachments::new(disk, "/segments".into()));
+    node.set(0..20);
+    node.spill_all();
+    let (lost, intact): (Vec<u64>, Vec<u64>) = (0..20).partition(|key| {
+        let cold = node.cold(*key).cold;
+        BadSector::overlaps(cold.offset.into(), cold.len.into())
+    });
+    let key = node.cold(lost[0]);
+    let damaged = key.cold.segment.id();
+    node.store.fetch(key);
+    node.until(|it| {
+        !intact
+            .iter()
+            .any(|key| it.cold(*key).cold.segment.id() == damaged)
+    });
+    node.delete(lost);
+    node.check();
+}
+
 #[test]
 fn a_loader_does_not_clean() {
     let (mut node, _) = node();
@@ -436,4 +533,36 @@ fn new_values_end_a_verdict_at_the_next_step() {
     node.set(0..5);
     node.steps(1);
     assert_eq!(node.store.verdict(&node.engine), Verdict::Progressing);
+}
+
+#[test]
+fn spilling_yields_to_the_log_while_enough_written_values_can_be_freed() {
+    const LIMIT: u64 = 8 << 20;
+    // A segment holds about 64 values.
+    for (written, used_bytes, is_urgent) in [
+        (140, LIMIT, false),
+        (140, LIMIT + 1, true),
+        (50, LIMIT, true),
+    ] {
+        let (mut node, disk) = node();
+        node.store.settings.memory_bytes = LIMIT;
+        // Memory is near enough to the limit that values are written, but not freed.
+        let step = |node: &mut Node| {
+            node.now_ms += 10;
+            node.store
+                .step(&mut node.engine, LIMIT - LIMIT / 32, node.now_ms);
+        };
+        node.set(0..written);
+        (0..50).for_each(|_| step(&mut node));
+        assert_eq!(node.store.stats().spilled_values, written);
+        disk.hold_syncs(true);
+        node.set(written..written + 20);
+        (0..50).for_each(|_| step(&mut node));
+        node.store.step(&mut node.engine, used_bytes, node.now_ms);
+        assert_eq!(
+            node.store.is_urgent(),
+            Some(is_urgent),
+            "{written} {used_bytes}"
+        );
+    }
 }

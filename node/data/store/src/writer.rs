@@ -176,3 +176,10 @@ async fn write(
     }
     Err(io::Error::other("the segment was abandoned"))
 }
+
+#[cfg(all(test, not(madsim)))]
+impl Writer {
+    pub fn is_urgent(&self) -> bool {
+        self.progress.is_urgent.load(Ordering::Relaxed)
+    }
+}

@@ -92,6 +92,27 @@ fn an_oversized_file_is_replaced_after_its_data_is_moved_or_deleted() {
 }
 
 #[test]
+fn a_small_disk_shortens_the_log_only_if_attachments_may_fill_it() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            steady(config);
+            config.segment_bytes = 16 << 10;
+        });
+        cluster.disk.set_capacity(Some(8 << 20));
+        let a = cluster.one().await;
+        rewrite(&a).await;
+        let path = || a.group.latest_snapshot().map(|it| it.path);
+        let before = path();
+        // The log may take a quarter of the disk, and a snapshot is due at a sixth of that.
+        a.write_many(150, 4000).await;
+        assert_eq!(path(), before);
+        a.group.attachments().set_resident_bytes(1 << 20);
+        until("a new snapshot", LONG, || path() != before).await;
+        a.stop().await;
+    });
+}
+
+#[test]
 fn a_member_receives_only_what_it_lacks_even_if_that_is_damaged() {
     run(async {
         let cluster = Cluster::new(without_scrub);
