@@ -134,4 +134,13 @@ mod tests {
         assert_eq!(forming().surplus(&[at(1), at(2), at(9)]), [at(9).id]);
         assert_eq!(forming().surplus(&[at(1), at(9)]), []);
     }
+
+    #[test]
+    fn addresses_are_compared_until_all_are_known_to_be_listed() {
+        assert!(!forming().compares_addresses(&[at(1), at(2)], 0));
+        assert!(forming().compares_addresses(&[at(1), at(9)], 0));
+        let mut unresolved = forming();
+        unresolved.found.clear();
+        assert!(unresolved.compares_addresses(&[at(1), at(2)], 0));
+    }
 }

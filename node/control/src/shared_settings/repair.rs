@@ -201,3 +201,23 @@ impl Replicator {
         }
     }
 }
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::super::tests::replicator;
+    use super::*;
+
+    #[tokio::test]
+    async fn attempts_with_one_node_back_off_up_to_a_limit() {
+        let replicator = replicator().await;
+        let mut previous = None;
+        for delay_ms in [100, 200, 400, 800, 1600, 3200, 5000, 5000] {
+            let attempt = replicator.attempt(NodeId([1; 20]), previous.as_ref());
+            attempt.result.set(false).unwrap();
+            let after = |ms| attempt.started + Duration::from_millis(ms);
+            assert!(!attempt.is_due(after(delay_ms - 1)), "{delay_ms}");
+            assert!(attempt.is_due(after(delay_ms)), "{delay_ms}");
+            previous = Some(attempt);
+        }
+    }
+}

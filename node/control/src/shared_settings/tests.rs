@@ -2,16 +2,23 @@
 
 mod scale;
 
+use super::Replicator;
 use super::file::SettingsFile;
 use super::repair::neighbors;
 use super::wire::{Channel, Content, Editions, Kind};
+use crate::bus::NodeLinks;
+use holdfast_executor::mailbox::{Wake, executor_queue};
 use holdfast_executor::settings::{Map, Snapshot, State};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::disk::{Crash, Disk, MemDisk};
+use holdfast_raft_log::{RaftServer, Transport};
+use holdfast_shard::finalized::Finalized;
+use scale::world::{self, World};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::net::{TcpListener, TcpStream};
 
 const PATH: &str = "/raft/settings";
 
@@ -38,6 +45,24 @@ async fn open(disk: &MemDisk) -> (SettingsFile, State) {
     SettingsFile::open(Arc::new(disk.clone()), PATH.into())
         .await
         .unwrap()
+}
+
+/// Returns the replicator of a cluster node that has no executor and no logs.
+pub(super) async fn replicator() -> Arc<Replicator> {
+    Arc::new(Replicator {
+        feed: Arc::default(),
+        executor: executor_queue(Wake::Channel).0,
+        server: RaftServer::new(Arc::new(NodeLinks::default())),
+        links: NodeLinks::default(),
+        server_nodes: 0,
+        file: tokio::sync::Mutex::new(open(&MemDisk::new()).await.0),
+        standing: Default::default(),
+        progress: Default::default(),
+        finalized: Finalized::new(true),
+        turn: Arc::default(),
+        drafting: Default::default(),
+        polled: Default::default(),
+    })
 }
 
 #[tokio::test]
@@ -150,5 +175,27 @@ fn a_map_reaches_all_nodes_with_few_calls_although_some_fail() {
             }
         }
         assert_eq!(informed, all);
+    }
+}
+
+#[tokio::test]
+async fn asking_for_a_key_does_not_replace_that_of_the_caller() {
+    let (replicator, caller) = (replicator().await, world::name(1));
+    let world = World::settled(2, world::config);
+    replicator.links.on_view(&world.buses[0]);
+    let (streams, incoming) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(replicator.clone().accept(incoming));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let near = TcpStream::connect(listener.local_addr().unwrap()).await;
+    let far = Transport::Other(Box::new(listener.accept().await.unwrap().0));
+    assert!(streams.send(far).await.is_ok());
+
+    let mut channel = Channel::new(near.unwrap(), Editions::default());
+    let hash = "a".repeat(64);
+    for (text, expected) in [("", None), (hash.as_str(), Some(hash.as_bytes()))] {
+        channel.send_text(Kind::Key, caller, text).await.unwrap();
+        assert!(channel.receive().await.unwrap().kind == Kind::Done);
+        let offered = replicator.progress().offered_keys.remove(&caller);
+        assert_eq!(offered.as_deref(), expected);
     }
 }

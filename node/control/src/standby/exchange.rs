@@ -210,3 +210,75 @@ async fn search(link: &Link) -> Result<(String, Client), Option<Problem>> {
         problems.into_iter().next().map_or(leaderless, |it| it.1),
     ))
 }
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use crate::sync_files::{Kept, Pieces, SyncFiles};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
+    use holdfast_executor::persistence::{LoadRequest, RdbIn};
+    use holdfast_ids::ShardId;
+    use std::io::{self, ErrorKind::Unsupported};
+    use std::path::{Path, PathBuf};
+    use std::sync::Arc;
+    use tokio::sync::watch;
+
+    struct NoFiles;
+
+    impl SyncFiles for NoFiles {
+        fn keep(&self, _: &[PathBuf; 2]) -> io::Result<Kept> {
+            Err(Unsupported.into())
+        }
+
+        fn open(&self, _: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
+            Err(Unsupported.into())
+        }
+
+        fn unlink(&self, _: &Path) -> io::Result<()> {
+            Err(Unsupported.into())
+        }
+
+        fn open_fed(&self, _: LoadRequest, _: Option<u64>) -> io::Result<(Box<dyn RdbIn>, Pieces)> {
+            Err(Unsupported.into())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_lasting_problem_is_logged_at_once_and_not_repeated() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+        let _logging = tracing::subscriber::set_default(subscriber.finish());
+        let (executor, mut inbox) = executor_queue(Wake::Channel);
+        let link = Link {
+            executor,
+            credentials: Default::default(),
+            directory: Default::default(),
+            replicator: None,
+            files: Arc::new(NoFiles),
+            // Without an address of the other site, every round fails.
+            pairing: watch::Sender::new(Pairing {
+                id: 1,
+                generation: 1,
+                copy: 1,
+                role: Role::Mirror(Progress::Empty),
+                stopped: None,
+                peer: ShardId([1; 20]),
+                terms: Default::default(),
+                learned: Vec::new(),
+                admitted: Vec::new(),
+            }),
+            leader: watch::Sender::new(None),
+            problem: watch::Sender::new(None),
+        };
+        let mut running = std::pin::pin!(run(&link));
+        for _ in 0..3 {
+            // A round ends by reporting its problem to the executor.
+            tokio::select! {
+                () = &mut running => panic!("the exchange has ended"),
+                _ = inbox.next() => {}
+            }
+            let text = std::fs::read_to_string(log.path()).unwrap();
+            assert_eq!(text.matches("found no primary").count(), 1, "{text}");
+        }
+    }
+}

@@ -739,3 +739,20 @@ fn a_stalled_comparison_is_noted() {
     let note = problems.iter().find(|it| it.kind == "copies_not_compared");
     assert!(note.unwrap().remedy.contains("lag"));
 }
+
+#[test]
+fn only_the_owner_of_slot_0_is_expected_to_take_over_the_settings() {
+    let ordered_by = |shard: &str| {
+        cluster().with_all(|it| {
+            let role = it.settings_role.insert(Default::default());
+            (role.epoch, role.shard) = (1, shard.into());
+        })
+    };
+    check(ordered_by("s-a1"), Healthy, "");
+    check(ordered_by("s-b2"), Healthy, "settings_role_moving");
+
+    let mut unowned = ordered_by("s-b2").observe();
+    unowned.shards[0].slots.remove(0);
+    let problems = Status::of(&unowned).problems;
+    assert!(problems.iter().all(|it| it.kind != "settings_role_moving"));
+}

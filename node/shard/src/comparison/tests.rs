@@ -101,6 +101,26 @@ fn a_probe_matches_only_the_entry_that_the_primary_has_executed() {
 }
 
 #[test]
+fn a_probe_does_not_match_an_entry_that_raft_has_inserted_before_the_write() {
+    let (mut primary, mut replica) = (log(A), log(B));
+    let _ = primary.propose_effects(b"write").unwrap();
+    let sent = Comparison::default().probe(B, (&engine(0, 0), &primary), 0, 0);
+    let probe = sent.unwrap().probe;
+    commit(&mut replica, 1, 1, None);
+    assert_eq!(position_for(&replica, &probe), Ordering::Greater);
+}
+
+#[test]
+fn the_differences_of_a_member_are_forgotten_when_it_leaves() {
+    let mut shard = Shard::default();
+    assert_eq!(shard.run(&engine(0, 9), &engine(0, 8)), 1);
+    shard.primary.retain(&[B]);
+    assert_eq!(shard.primary.differences().count(), 1);
+    shard.primary.retain(&[]);
+    assert_eq!(shard.primary.differences().count(), 0);
+}
+
+#[test]
 fn missing_and_surplus_keys_are_found_and_cleared() {
     for (own, other) in [(9000, 9001), (9002, 9000), (0, 9000), (9000, 0)] {
         let (mut shard, primary) = (Shard::default(), engine(0, own));

@@ -6,7 +6,7 @@
 
 #[allow(dead_code, reason = "only the tests of the bus use all of it")]
 #[path = "../../../../../cluster-bus/tests/it/world/mod.rs"]
-mod world;
+pub(super) mod world;
 
 use super::{Channel, Content, Editions, Kind, neighbors};
 use crate::bus::NodeLinks;

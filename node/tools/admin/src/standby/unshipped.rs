@@ -178,6 +178,11 @@ fn copy_snapshot(client: &mut LogClient, index: u64, mut file: &File) -> Outcome
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_client::{Place, Target};
+    use holdfast_feed::{LogInfo, Snapshot, Tag};
+    use std::io::{BufRead, BufReader};
+    use std::net::TcpListener;
+    use std::sync::Arc;
 
     fn resp(commands: &str) -> Vec<u8> {
         let mut out = Vec::new();
@@ -214,5 +219,58 @@ mod tests {
         writes.add(&resp("DEL a;DEL b"), &SlotSet::new()).unwrap();
         writes.on_moved(&SlotRanges::new(&[(10_000, 16_383)]).unwrap(), peer);
         assert_eq!(Vec::from_iter(writes.moved[&peer].iter()), [key_slot(b"a")]);
+    }
+
+    /// Connects to a node that has `file` as its snapshot from the second request on.
+    fn node_with_late_snapshot(is_primary: bool, file: &[u8]) -> LogClient {
+        let position = Position::after(ShardId([1; 20]), 1, Tag::default());
+        let info = LogInfo {
+            first: position,
+            last: position,
+            oldest_snapshot: None,
+            is_primary,
+            is_cluster: false,
+            now_ms: 1,
+        };
+        let snapshot = Snapshot {
+            id: 1,
+            len: file.len() as u64,
+            position,
+            time_ms: None,
+            slots: Arc::default(),
+            emptied: SlotRanges::default(),
+            clock_ms: None,
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let place = Place::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+        let file = file.to_vec();
+        std::thread::spawn(move || {
+            let (stream, mut is_ready) = (listener.accept().unwrap().0, false);
+            for line in BufReader::new(&stream).lines().map_while(Result::ok) {
+                let mut out = Vec::new();
+                match line.as_str() {
+                    "SNAPSHOT" if is_ready => write::bulk(&mut out, &snapshot.encode()),
+                    "SNAPSHOT" => (out, is_ready) = (b"-TRYAGAIN not ready\r\n".to_vec(), true),
+                    "INFO" => write::bulk(&mut out, &info.encode()),
+                    "FETCH" => write::bulk(&mut out, &file),
+                    "RELEASE" => out.extend(b"+OK\r\n"),
+                    _ => {}
+                }
+                (&stream).write_all(&out).unwrap();
+            }
+        });
+        LogClient::connect(&Target::plain(place.into())).unwrap()
+    }
+
+    #[test]
+    fn a_snapshot_is_awaited_only_while_the_node_is_the_primary() {
+        let data = b"keys\0\0\0\0\0\0\0\0";
+        for (is_primary, expected) in [(true, &data[..]), (false, &[])] {
+            let mut client = node_with_late_snapshot(is_primary, data);
+            let file = NamedTempFile::new().unwrap();
+            let result = copy_snapshot(&mut client, 1, file.as_file());
+            assert_eq!(result.is_ok(), is_primary, "{result:?}");
+            assert_eq!(fs::read(file.path()).unwrap(), expected);
+        }
     }
 }
