@@ -332,6 +332,24 @@ fn the_data_before_a_flush_is_kept_across_restarts_for_a_limited_time() {
     );
 }
 
+#[test]
+fn no_snapshot_is_offered_from_before_the_remembered_slot_changes() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["durability quorum"]);
+    cluster.start(node);
+    cluster.add_slots(node, 0, 16383);
+    let mut client = cluster.client(node);
+    // Scattered slots make large records, which soon displace the first ones.
+    let slots = Vec::from_iter((0..16384).step_by(2).map(|it| it.to_string())).join(" ");
+    cluster.wait("the first slot changes to be forgotten", |_| {
+        client.run(&format!("CLUSTER DELSLOTS {slots}"));
+        client.run(&format!("CLUSTER ADDSLOTS {slots}"));
+        info(&mut client).first.index > 0
+    });
+    let oldest = pin(&mut client, Which::Oldest);
+    assert_eq!(read(&mut client, oldest.position).err(), None);
+}
+
 fn ownership_changes(records: Vec<Record>) -> Vec<SlotChange> {
     let change = |record: Record| match record.body {
         Body::Slots(it) if !it.gained.is_empty() || !it.lost.is_empty() => Some(it),
