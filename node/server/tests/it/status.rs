@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use holdfast_planner::NodeReport;
+
 use crate::harness::{Cluster, NodeRef};
 use crate::tls::certificates::Authority;
 
@@ -164,11 +166,20 @@ fn the_risks_of_a_plain_shard_are_reported() {
     cluster.client(b).ok("CONFIG SET primaryauth new");
     expect(cluster, settled, a, 0, "cannot fail over");
 
+    // A percentage would refer to `ulimit -d` or `ulimit -v`, which the nodes do not share.
+    let report = cluster.client(a).ask("HOLDFAST REPORT");
+    let report = NodeReport::decode(report.as_bytes()).expect("a report");
+    let shared = report.memory_pools.values().min();
+    let maxmemory = shared.unwrap_or(&report.usage.system_memory_bytes) / 4 * 3;
     for node in [a, b] {
-        cluster.client(node).ok("CONFIG SET maxmemory 75%");
+        cluster
+            .client(node)
+            .ok(&format!("CONFIG SET maxmemory {maxmemory}"));
     }
     expect(cluster, "status --json", a, 1, "maxmemory_above_host");
-    expect(cluster, "status --wait-healthy 1s", a, 0, "adds up to");
+    // Only exceeding a node's own limit prolongs the wait.
+    let code = i32::from(maxmemory > report.usage.memory_limit_bytes);
+    expect(cluster, "status --wait-healthy 1s", a, code, "adds up to");
 }
 
 #[test]
