@@ -1,4 +1,4 @@
-//! What `holdfast standby create` verifies before it changes anything.
+//! What `holdfast standby` verifies before it changes anything.
 
 use super::site::{Shard, Site, in_parallel};
 use crate::common::command_line::parse_place;
@@ -130,24 +130,24 @@ fn shares_settings(node: &Node) -> Result<(), String> {
 
 /// Checks that each node of `mirror` can hold the data of `source`.
 pub fn capacity(source: &Shard, to: &Site, mirror: &Shard) -> Result<(), String> {
-    let memory = |shard: &Shard, node: &str| {
-        let info = shard.connect(node)?.0.text(&["INFO"]);
-        let info = info.map_err(|error| format!("{node}: {error}"))?;
-        Ok::<_, String>(Memory::read(&info.into()))
-    };
+    let memory = |shard: &Shard, node: &str| shard.info(node).map(|it| Memory::read(&it));
     let needed = memory(source, &source.nodes[0])?.dataset;
     to.running(mirror)
         .try_for_each(|it| memory(mirror, it)?.check_fits(&parse_place(it)?, needed))
 }
 
 /// Checks that each node of a shard can connect to each node of its peer, since any of them can lead.
+/// A node that is stopped or loading cannot probe, and is skipped.
 pub fn links(
     (site, shard): (&Site, &Shard),
     (other, peer): (&Site, &Shard),
     is_tls: bool,
 ) -> Result<(), String> {
     let results = in_parallel(site.running(shard), |node| {
-        let mut connection = shard.connect(node)?.0;
+        let mut connection = match shard.connect(node) {
+            Err(error) if error.contains("LOADING") => return Ok(()),
+            result => result?.0,
+        };
         connection
             .set_timeout(PROBE_TIMEOUT)
             .map_err(|error| error.to_string())?;

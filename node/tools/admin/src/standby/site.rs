@@ -2,7 +2,7 @@
 
 use crate::common::observer::{Observer, connect, explain_silence};
 use crate::common::peer::Server;
-use holdfast_client::{Address, ClientError, Connection, Target};
+use holdfast_client::{Address, ClientError, Connection, Info, Target};
 use holdfast_executor::core::routing::is_local;
 use holdfast_ids::{ShardId, SlotSet};
 use holdfast_planner::Cluster;
@@ -237,12 +237,26 @@ fn status(connection: &mut Connection) -> Result<Report, ClientError> {
 impl Shard {
     /// Connects to one of the shard's nodes. Also returns its report, and the login that works.
     pub fn connect(&self, node: &str) -> Result<(Connection, Report, Target), String> {
+        self.log_in(node, status)
+    }
+
+    /// Returns a node's `INFO`, which it also provides while it loads its data.
+    pub fn info(&self, node: &str) -> Result<Info, String> {
+        Ok(self.log_in(node, |it| it.text(&["INFO"]))?.1.into())
+    }
+
+    /// Tries the logins until the node accepts `request`.
+    fn log_in<T>(
+        &self,
+        node: &str,
+        request: impl Fn(&mut Connection) -> Result<T, ClientError>,
+    ) -> Result<(Connection, T, Target), String> {
         let address = Address::parse(node).map_err(|error| format!("{node}: {error}"))?;
         let mut first = None;
         for login in &self.logins {
             let connection = connect(login, node, REPLY_TIMEOUT);
-            match connection.and_then(|mut it| Ok((status(&mut it)?, it))) {
-                Ok((report, connection)) => return Ok((connection, report, login.at(address))),
+            match connection.and_then(|mut it| Ok((request(&mut it)?, it))) {
+                Ok((reply, connection)) => return Ok((connection, reply, login.at(address))),
                 Err(ClientError::Refused(text)) => first = first.or(Some(text)),
                 Err(error) => return Err(format!("{node}: {error}")),
             }
