@@ -1,8 +1,8 @@
-//! What clients see at a former primary while it loads its data.
+//! What clients and tools see at a former primary while it loads its data.
 
 use crate::harness::client::{Client, words};
 use crate::harness::{Cluster, NodeRef};
-use crate::tools;
+use crate::{standby, tools};
 use holdfast_feed::Which;
 use std::fs;
 
@@ -77,5 +77,19 @@ fn a_node_of_a_durable_server_forwards_and_learns_new_users() {
         cluster.client(new).ok("ACL SETUSER u on >secret +@all ~*");
         cluster.wait("the user", |_| client.run("AUTH u secret").is_ok());
         assert_eq!(client.ask("INCR k"), "3");
+    });
+}
+
+#[test]
+fn a_loading_replica_prevents_neither_a_standby_nor_a_switchover() {
+    let (_east, from) = standby::lone_server();
+    let (mut west, nodes) = Cluster::durable_server();
+    let old = west.primary();
+    let new = nodes[usize::from(old == nodes[0])];
+    while_loading(&mut west, [old, new], |west| {
+        let to = west.port(new);
+        standby::succeed(&format!("create --from {from} --to {to} --replace"));
+        standby::succeed(&format!("switchover --to {to}"));
+        west.client(new).ok("SET k 3");
     });
 }
