@@ -24,6 +24,8 @@ from .run import Run, log
 ROOT = Path(__file__).resolve().parents[3]
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 RETENTION_S_MIN, RETENTION_S_MAX = 15, 180
+# The file next to the samples that holds the run's command.
+COMMAND_FILE = "command.txt"
 
 
 def positive(text: str) -> int:
@@ -65,8 +67,13 @@ def _parse() -> argparse.Namespace:
     add("--only", default="", metavar="REGEX", help="inject only the faults with matching names")
     add("--judge", type=Path, metavar="CSV", help="only judge and draw the samples of a run")
     options = parser.parse_args()
-    if options.judge and not options.judge.is_file():
-        parser.error(f"{options.judge} is not a file")
+    if options.judge:
+        command = options.judge.parent / COMMAND_FILE
+        for path in (options.judge, command):
+            if not path.is_file():
+                parser.error(f"{path} is not a file")
+        # The limits depend on the run's options.
+        parser.parse_args(shlex.split(command.read_text())[1:], options)
     if options.binary and not shutil.which(options.binary.resolve()):
         parser.error(f"{options.binary} is not a program")
     if options.output and options.output.exists():
@@ -115,6 +122,7 @@ def _soak(options: argparse.Namespace) -> Verdict:
     # Restarts use a copy, so that a later build does not change the program under test.
     binary = Path(shutil.copy(source, output / "holdfast"))
     csv = output / "samples.csv"
+    (output / COMMAND_FILE).write_text(f"{_command(options)}\n")
     log(f"{_command(options)}, in {output}")
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
