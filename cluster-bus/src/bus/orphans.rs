@@ -48,6 +48,8 @@ impl Bus {
     /// Flags the primaries that should have replicas, and records since when each has had no
     /// working one.
     fn note_orphans(&mut self, working: &Working, now: Now) {
+        // Replicas that appeared during this tick may have been added after the slots.
+        let had_replicas = self.table.iter().any(|(_, it)| it.history.had_replicas);
         for ix in self.table.places() {
             let node = self.table.node_mut(ix);
             let (has_replicas, has_slots) = (working.contains_key(&ix), node.slot_count > 0);
@@ -56,11 +58,7 @@ impl Bus {
             } else if node.history.had_replicas {
                 // The last replica was removed deliberately; it did not fail.
                 node.set(flags::MIGRATE_TO, false);
-            } else if has_slots
-                && !node.history.had_slots
-                && !working.is_empty()
-                && node.is_primary()
-            {
+            } else if has_slots && !node.history.had_slots && had_replicas && node.is_primary() {
                 // A new shard in a cluster whose other shards have replicas.
                 node.set(flags::MIGRATE_TO, true);
             }

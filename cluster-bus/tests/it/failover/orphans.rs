@@ -1,7 +1,7 @@
 //! Tests of which primaries receive a spare replica, and which shards can spare one.
 
 use super::{cluster, follows};
-use crate::world::{config, name};
+use crate::world::{World, config, name};
 use holdfast_cluster_bus::BusConfig;
 use holdfast_ids::SlotSet;
 
@@ -55,4 +55,29 @@ fn a_new_shard_receives_a_replica_once_it_has_slots() {
     world.run(10_000);
     follows(&world, 3, 5);
     follows(&world, 4, 2);
+}
+
+#[test]
+fn a_shard_that_got_its_slots_just_before_the_first_replicas_receives_none() {
+    let mut world = World::new(4, config);
+    world.meet_all();
+    world.run(12_000);
+    // The future replicas do not tick between learning of the slots and becoming replicas.
+    world.starved.extend([2, 3]);
+    for (n, range) in [(0, 8191), (8192, 16383)].into_iter().enumerate() {
+        let slots = SlotSet::from_ranges([range]);
+        world.buses[n].add_slots(&slots, world.now).unwrap();
+    }
+    world.run(1200);
+    world.starved.clear();
+    world.settle();
+    for replica in [2, 3] {
+        assert_eq!(world.owner(replica, 16383), Some(1));
+        world.buses[replica].replicate(&name(0), true).unwrap();
+    }
+    world.settle();
+    world.run(14_000);
+    assert!(world.buses[2].is_ok());
+    follows(&world, 2, 0);
+    follows(&world, 3, 0);
 }
