@@ -88,7 +88,10 @@ fn a_loading_replica_prevents_neither_a_standby_nor_a_switchover() {
     let new = nodes[usize::from(old == nodes[0])];
     while_loading(&mut west, [old, new], |west| {
         let to = west.port(new);
-        standby::succeed(&format!("create --from {from} --to {to} --replace"));
+        let output = standby::succeed(&format!("create --from {from} --to {to} --replace"));
+        let warning = format!(":{} is stopped or loading", west.port(old));
+        assert!(output.contains(&warning), "{output}");
+        assert_eq!(output.matches("stopped or loading").count(), 1, "{output}");
         standby::succeed(&format!("switchover --to {to}"));
         west.client(new).ok("SET k 3");
     });

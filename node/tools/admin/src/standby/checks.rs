@@ -137,21 +137,23 @@ pub fn capacity(source: &Shard, to: &Site, mirror: &Shard) -> Result<(), String>
 }
 
 /// Checks that each node of a shard can connect to each node of its peer, since any of them can lead.
-/// A node that is stopped or loading cannot probe, and is skipped.
-pub fn links(
-    (site, shard): (&Site, &Shard),
+/// Returns the nodes of the shard that cannot probe, because they are stopped or loading.
+pub fn links<'a>(
+    (site, shard): (&Site, &'a Shard),
     (other, peer): (&Site, &Shard),
     is_tls: bool,
-) -> Result<(), String> {
-    let results = in_parallel(site.running(shard), |node| {
-        let mut connection = match shard.connect(node) {
-            Err(error) if error.contains("LOADING") => return Ok(()),
-            result => result?.0,
-        };
+) -> Result<Vec<&'a String>, String> {
+    let results = in_parallel(&shard.nodes, |node| {
+        if !site.running(shard).any(|it| it == node)
+            || shard.info(node)?.number("loading") == Some(1)
+        {
+            return Ok(Some(node));
+        }
+        let mut connection = shard.connect(node)?.0;
         connection
             .set_timeout(PROBE_TIMEOUT)
             .map_err(|error| error.to_string())?;
-        other.running(peer).try_for_each(|name| {
+        for name in other.running(peer) {
             let address = other.link_address(name, is_tls);
             // The probe would succeed, because the node would connect to itself.
             if address == site.link_address(node, is_tls) {
@@ -161,8 +163,9 @@ pub fn links(
             }
             let failure = format!("{node} cannot connect to {address}");
             let reply = connection.query(&Request::Probe { address, is_tls }.to_args());
-            reply.map(drop).map_err(|it| format!("{failure}: {it}"))
-        })
+            reply.map_err(|it| format!("{failure}: {it}"))?;
+        }
+        Ok(None)
     });
-    results.into_iter().collect()
+    results.into_iter().filter_map(Result::transpose).collect()
 }

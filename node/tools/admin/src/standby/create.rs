@@ -134,8 +134,16 @@ fn approve(
         if !options.matches.get_flag("ignore-maxmemory") {
             checks::capacity(source, to, mirror)?;
         }
-        checks::links((to, mirror), (from, source), create.is_from_tls)?;
-        checks::links((from, source), (to, mirror), create.is_to_tls)?;
+        let unchecked = [
+            checks::links((to, mirror), (from, source), create.is_from_tls)?,
+            checks::links((from, source), (to, mirror), create.is_to_tls)?,
+        ];
+        for node in unchecked.concat() {
+            screen.line(&format!(
+                "Warning: {node} is stopped or loading, so its connections to the other site were \
+                 not checked."
+            ));
+        }
     }
     let shards = counted(terms.pairs.len() as u64, "shard");
     screen.line(&format!(
