@@ -20,6 +20,7 @@ mod export;
 mod filter;
 mod flushes;
 mod inventory;
+mod limits;
 mod migrations;
 mod options;
 mod other_flushes;

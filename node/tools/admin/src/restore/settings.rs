@@ -3,9 +3,9 @@
 //! Most are applied before the keys, which may depend on them. The limits follow once the size of
 //! the data is known. The default user is last, because its password is known only as a hash.
 
+use super::limits::{meets, shortfall};
 use super::point::{Plan, Point};
 use crate::common::facts::Facts;
-use crate::common::memory::Memory;
 use crate::common::peer::{Peer, Server};
 use crate::common::screen::Screen;
 use crate::common::settings::{DEFAULT_USER, LIMITS, Settings, Transfer};
@@ -177,8 +177,9 @@ impl SettingsRestore {
         let left = transfer.changes().without(&transfer.applied);
         for (name, value) in &left.directives {
             if LIMITS.contains(&name.as_str()) && !is_met(name, value) {
-                let reason = "because the server has too much data or too few nodes for it";
-                self.failures.push(format!("'{name} {value}', {reason}"));
+                let reason = shortfall(&primaries, name);
+                self.failures
+                    .push(format!("'{name} {value}', because {reason}"));
             }
         }
         if left.users.keys().all(|name| name == DEFAULT_USER) {
@@ -256,42 +257,4 @@ fn primaries(entry: &Target, is_cluster: bool) -> Result<Vec<Info>, ClientError>
         Ok(Info::from(text))
     };
     addresses.into_iter().map(info).collect()
-}
-
-/// Returns whether a primary keeps its keys and accepts writes under one of the [`LIMITS`].
-fn meets(primary: &Info, name: &str, value: &str) -> bool {
-    let field = |name| primary.number(name).unwrap_or(0);
-    let limit: u64 = value.trim_end_matches('%').parse().unwrap_or(0);
-    let memory = Memory::read(primary);
-    let used = memory.used - memory.cold;
-    match name {
-        "ext-storage-capacity" => memory.used <= limit,
-        "maxmemory" if value.ends_with('%') => {
-            used <= (field("total_system_memory") / 100).saturating_mul(limit)
-        }
-        "maxmemory" => used <= limit,
-        "min-replicas-to-write" => field("connected_slaves") >= limit,
-        _ => field("durability_voters") >= limit,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_limit_must_not_evict_keys_or_stop_writes() {
-        let info = "used_memory:500\r\ntotal_system_memory:1000\r\nconnected_slaves:1\r\n\
-                    durability_voters:3\r\n";
-        let info = Info::from(info.to_owned());
-        for (name, met, unmet) in [
-            ("maxmemory", "500", "499"),
-            ("maxmemory", "50%", "49%"),
-            ("min-replicas-to-write", "1", "2"),
-            ("durability-min-voters", "3", "4"),
-        ] {
-            assert!(meets(&info, name, met), "{name} {met}");
-            assert!(!meets(&info, name, unmet), "{name} {unmet}");
-        }
-    }
 }
