@@ -108,6 +108,8 @@ pub struct Block {
 pub enum Wakes {
     /// One of the keys holds a value of type [`Block::wanted`].
     OnValue,
+    /// Like `OnValue`, but also after each change of that value.
+    OnValueChange,
     /// Like `OnValue`, but also after any change that leaves one of the keys without a stream.
     OnAnyChange,
     /// Like `OnAnyChange`, but also after this many milliseconds.

@@ -109,7 +109,7 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
     let crate::table::Run::Data(command) = entry.run else {
         return;
     };
-    if ready != wanted && wakes == Wakes::OnValue {
+    if ready != wanted && matches!(wakes, Wakes::OnValue | Wakes::OnValueChange) {
         return;
     }
     if let Err(refusal) = ex.permits(Caller::Woken, id, entry, &argv) {

@@ -243,8 +243,8 @@ fn blmovem_waits_until_the_list_is_long_enough() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "BLMOVEM l d LEFT LEFT 0 EXACTLY 3 BULK\n");
-    for command in ["RPUSH l x\n", "DEL l\n", "RPUSH l 1\n", "RPUSH l 3\n"] {
-        t.send(b, command);
+    for command in ["RPUSH l x", "SET l x", "DEL l", "RPUSH l 1", "RPUSH l 3"] {
+        t.send(b, &format!("{command}\n"));
         assert_eq!(t.read(a), "", "{command}");
     }
     t.send(b, "LINSERT l BEFORE 3 2\n");

@@ -219,7 +219,7 @@ fn move_many(engine: &mut Engine, call: &mut Call<'_>, blocks: bool) -> CmdResul
             && needed > 1
         {
             // Only the creation of a list signals its key.
-            block.wakes = Wakes::OnAnyChange;
+            block.wakes = Wakes::OnValueChange;
         }
         return Ok(outcome);
     };
