@@ -475,8 +475,9 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                     continue;
                 };
                 if read.reply_end < usize::MAX {
-                    let fields = entry.fields().map(|it| it.0.byte_len() + it.1.byte_len());
-                    reply_len += ENTRY_FRAMING_BYTES + fields.sum::<usize>();
+                    let words = entry.fields().flat_map(|it| [it.0, it.1]);
+                    let bytes: usize = words.map(|it| bulk_bytes(it.byte_len())).sum();
+                    reply_len += ENTRY_FRAMING_BYTES + bytes;
                 }
                 claimed.push((entry, pending));
             }
@@ -635,6 +636,11 @@ fn history(
 
 /// Approximately what a claimed entry adds to a reply besides its fields.
 const ENTRY_FRAMING_BYTES: usize = 50;
+
+/// Returns the size in a reply of a bulk string of `len` bytes.
+fn bulk_bytes(len: usize) -> usize {
+    "$\r\n\r\n".len() + holdfast_resp::format_i64(len as i64).as_bytes().len() + len
+}
 
 const DOLLAR: &str = "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.";
 const PLUS: &str = "ERR The + ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The + ID would just return an empty result set.";

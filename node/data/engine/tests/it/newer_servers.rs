@@ -127,6 +127,18 @@ fn limits_cover_all_streams_of_a_read() {
     );
 }
 
+#[test]
+fn the_size_of_a_claimed_entry_includes_the_framing_of_its_fields() {
+    let mut node = Node::new(false, 1);
+    for id in 1..=9 {
+        node.run(&format!("XADD s {id}-0{}", " f v".repeat(100)));
+    }
+    node.run("XGROUP CREATE s g 0");
+    node.run("XREADGROUP GROUP g c STREAMS s >");
+    let reply = node.run("XREADGROUP GROUP g d CLAIM 0 MAXSIZE 2000 STREAMS s >");
+    assert_eq!(reply.matches("\"f\"").count(), 200);
+}
+
 /// Valkey 9.1 lacks the same commands and options as release 1.0.
 #[test]
 fn valkey_applies_the_effects() {
