@@ -9,7 +9,7 @@
 //! shows that the reader expects another entry, even if its ACL rules have changed since.
 
 use super::causes::Causes;
-use super::page::{Page, Spans};
+use super::page::{Page, PageLimit, Spans};
 use super::view::{Shown, View, Words};
 use crate::core::reader_memory::Charge;
 use bytes::Bytes;
@@ -140,12 +140,12 @@ impl Cursor {
         }
     }
 
-    /// Returns up to `count` entries, and subtracts the work from `budget`. The page may be empty
+    /// Returns entries up to `limit`, and subtracts the work from `budget`. The page may be empty
     /// although the cursor is not done.
-    pub fn step(&mut self, view: &View<'_>, count: usize, budget: &mut usize) -> Page {
+    pub fn step(&mut self, view: &View<'_>, limit: PageLimit, budget: &mut usize) -> Page {
         let mut page = Page::new(self.charge.another(0));
         while *budget > 0
-            && !page.is_full(count)
+            && !page.is_full(limit)
             && let Some(record) = self.records.pop_front()
         {
             let mut work = 1;

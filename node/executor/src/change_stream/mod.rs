@@ -56,7 +56,7 @@ pub(crate) enum Stage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader {
     pub start: Start,
-    pub count: usize,
+    pub limit: page::PageLimit,
     /// Whether the name is routed by a hash tag, so that it can come to mean another shard.
     pub is_routed: bool,
     pub rights: Rights,

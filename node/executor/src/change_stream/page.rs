@@ -13,6 +13,22 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Number of bytes of an entry that are encoded per step.
 const STEP_BYTES: usize = 256 << 10;
 
+/// A reader's limits on one reply. The entry that reaches `bytes` is the last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PageLimit {
+    pub entries: usize,
+    pub bytes: usize,
+}
+
+impl PageLimit {
+    pub fn of_entries(entries: usize) -> PageLimit {
+        PageLimit {
+            entries,
+            bytes: usize::MAX,
+        }
+    }
+}
+
 /// The locations of words in a record.
 pub(crate) type Spans = SmallVec<[Range<usize>; 8]>;
 
@@ -59,9 +75,9 @@ impl Page {
         self.entries == 0
     }
 
-    pub(crate) fn is_full(&self, count: usize) -> bool {
-        self.entries >= count
-            || self.body.len() >= varied(PAGE_BYTES, 256)
+    pub(crate) fn is_full(&self, limit: PageLimit) -> bool {
+        self.entries >= limit.entries
+            || self.body.len() >= limit.bytes.min(varied(PAGE_BYTES, 256))
             || self.unfinished.is_some()
     }
 

@@ -1,5 +1,6 @@
 //! Parses the names of the change stream, and an `XREAD` of it.
 
+use super::page::PageLimit;
 use crate::table::Entry;
 use holdfast_ids::ShardId;
 use holdfast_resp::parse_i64;
@@ -79,7 +80,7 @@ impl After {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub after: After,
-    pub count: usize,
+    pub limit: PageLimit,
     /// The argument of `BLOCK`, where 0 means no timeout.
     pub block_ms: Option<u64>,
 }
@@ -93,18 +94,25 @@ impl Request {
         let mut request = Request {
             after: After::parse(id)
                 .ok_or("ERR Invalid change stream ID: use $, 0 or the ID of an entry")?,
-            count: usize::MAX,
+            limit: PageLimit::of_entries(usize::MAX),
             block_ms: None,
         };
+        let positive = |word: &[u8], error| {
+            let number = parse_i64(word).and_then(|it| usize::try_from(it).ok());
+            number.filter(|it| *it > 0).ok_or(error)
+        };
+        let mut count = None;
         for option in options.chunks(2) {
             match option {
-                [word, count] if word.eq_ignore_ascii_case(b"count") => {
-                    let count =
-                        parse_i64(count).ok_or("ERR value is not an integer or out of range")?;
-                    request.count = usize::try_from(count)
-                        .ok()
-                        .filter(|it| *it > 0)
-                        .unwrap_or(usize::MAX);
+                [word, n] if word.eq_ignore_ascii_case(b"count") => {
+                    let n = parse_i64(n).ok_or("ERR value is not an integer or out of range")?;
+                    count = usize::try_from(n).ok().filter(|it| *it > 0);
+                }
+                [word, n] if word.eq_ignore_ascii_case(b"maxcount") => {
+                    request.limit.entries = positive(n, "ERR MAXCOUNT must be a positive integer")?;
+                }
+                [word, n] if word.eq_ignore_ascii_case(b"maxsize") => {
+                    request.limit.bytes = positive(n, "ERR MAXSIZE must be a positive integer")?;
                 }
                 [word, ms] if word.eq_ignore_ascii_case(b"block") => {
                     let ms =
@@ -114,6 +122,13 @@ impl Request {
                 }
                 _ => return Err("ERR syntax error"),
             }
+        }
+        match count {
+            Some(count) if count > request.limit.entries => {
+                return Err("ERR MAXCOUNT must be greater than or equal to COUNT");
+            }
+            Some(count) => request.limit.entries = count,
+            None => {}
         }
         Ok(request)
     }

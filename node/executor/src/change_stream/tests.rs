@@ -1,6 +1,7 @@
 use super::causes;
 use super::cursor::{Cursor, STEP_COMMANDS};
 use super::kept::{IDLE_MS, KeptCursors, TURN_MS_PER_MIB};
+use super::page::PageLimit;
 use super::tail::{KEEP_MS, TAIL_BYTES, Tail};
 use super::view::View;
 use crate::core::reader_memory::Pools;
@@ -74,7 +75,7 @@ fn entries(start: Start, budget: usize) -> Vec<(Position, String)> {
         Vec::new(),
     );
     while !cursor.is_done() {
-        let page = cursor.step(&view, 1, &mut { budget });
+        let page = cursor.step(&view, PageLimit::of_entries(1), &mut { budget });
         if !page.is_empty() {
             let (_, reply, _) = page.into_reply(b"name", Proto::Resp2);
             entries.push((
@@ -125,12 +126,12 @@ fn a_kept_cursor_skips_what_its_reader_received_from_another_node() {
     for (left, resumed) in (0..4).flat_map(|left| (left..4).map(move |it| (left, it))) {
         let charge = Pools::default().ordinary.charge(0);
         let mut cursor = Box::new(Cursor::new(batch(), charge, Start::First, true));
-        cursor.step(&view, left + 1, &mut 1000);
+        cursor.step(&view, PageLimit::of_entries(left + 1), &mut 1000);
         let mut kept = KeptCursors::default();
         kept.insert(cursor, rights, 0);
         let mut cursor = kept.take(all[resumed].0, rights).unwrap();
         for (_, expected) in &all[resumed + 1..] {
-            let page = cursor.step(&view, 1, &mut 1000);
+            let page = cursor.step(&view, PageLimit::of_entries(1), &mut 1000);
             assert_eq!(
                 page.into_reply(b"name", Proto::Resp2).1,
                 expected.as_bytes()
@@ -162,7 +163,9 @@ fn a_command_with_many_arguments_is_parsed_and_encoded_in_steps() {
         Start::First,
         false,
     );
-    let pages = std::iter::repeat_with(|| cursor.step(&view, 1, &mut { STEP_COMMANDS }));
+    let pages = std::iter::repeat_with(|| {
+        cursor.step(&view, PageLimit::of_entries(1), &mut { STEP_COMMANDS })
+    });
     let (scans, mut page) = pages.enumerate().find(|(_, it)| !it.is_empty()).unwrap();
     let copies = (0..100).take_while(|_| !page.copy_step()).count();
     assert!(scans >= 3 && copies >= 10, "{scans} {copies}");

@@ -145,7 +145,7 @@ fn begin_change_read(
     };
     let reader = Reader {
         start,
-        count: request.count,
+        limit: request.limit,
         is_routed: name == Name::Tagged && ex.core.settings.mode.is_cluster(),
         rights,
         applied: applied.index,
@@ -290,7 +290,7 @@ pub(crate) fn serve_change_readers(ex: &mut Executor) {
                 }
                 // Each reader gets a whole step, so that its reply is not needlessly short.
                 let mut left = STEP_COMMANDS;
-                let page = cursor.step(&view, reader.count, &mut left);
+                let page = cursor.step(&view, reader.limit, &mut left);
                 budget = budget.saturating_sub(STEP_COMMANDS - left);
                 (cursor, page)
             }

@@ -286,6 +286,8 @@ fn check_refusals(reader: &mut Reader, c: &mut Client) {
         ),
         ("XREAD BLOCK -1 STREAMS __changes__ 0", "negative"),
         ("XREAD COUNT STREAMS __changes__ 0", "syntax"),
+        ("XREAD MAXSIZE 0 STREAMS __changes__ 0", "positive"),
+        ("XREAD MAXCOUNT 1 COUNT 2 STREAMS __changes__ 0", "or equal"),
         ("XREAD STREAMS other __changes__ 0 0", "only XREAD"),
         ("XGROUP CREATE __changes__ g $ MKSTREAM", "only XREAD"),
         ("XINFO STREAM __changes__", "only XREAD"),
@@ -312,6 +314,18 @@ fn check_refusals(reader: &mut Reader, c: &mut Client) {
     );
     c.run("INCR n");
     assert_eq!(reader.summaries(), ["write INCR n"]);
+}
+
+#[test]
+fn maxcount_and_maxsize_limit_a_reply() {
+    let (mut cluster, _) = Cluster::durable_server();
+    let primary = cluster.primary();
+    let mut reader = Reader::from_now(cluster.client(primary), STREAM);
+    let mut c = cluster.client(primary);
+    run_all(&mut c, "MULTI; INCR a; INCR b; INCR c; INCR d; EXEC");
+    assert_eq!(reader.read("MAXCOUNT 2").len(), 2);
+    assert_eq!(reader.read("MAXSIZE 1").len(), 1);
+    assert_eq!(reader.summaries(), ["write INCR d"]);
 }
 
 #[test]
