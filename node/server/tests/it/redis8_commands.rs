@@ -53,6 +53,7 @@ const READS: &str = r#"
     LRANGE {k}m 0 -1 => ["b" "c"]
     SUNIONCARD 2 {k}s {k}none => 2
     FT.ALIASLIST i => ["alias"]
+    FT.ALIASLIST alias => (error) Unknown index name
     CONFIG INFO appendfsync => [["name" "appendfsync" "type" "enum" "flags" [] "values" ["everysec"
     CONFIG INFO slave-prio* => [["name" "slave-priority" "type" "numeric" "flags" ["alias"] "alias" "replica-priority" "range" ["0" "2147483647"]]]
 "#;

@@ -3,8 +3,8 @@
 use holdfast_engine::rows::Row;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 
+use super::UNKNOWN;
 use super::indexes::require_index;
-use super::{UNKNOWN, named_index};
 use crate::definitions::{self, Definitions, Name};
 use crate::rows::{Class, READS_DOCUMENTS, Role, SEARCH};
 
@@ -51,8 +51,11 @@ fn delete(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdRe
 }
 
 fn list(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let index = named_index(engine, call).ok_or(UNKNOWN)?;
-    let all = Definitions::of(engine, call.db).list(&Name::aliases());
+    let (definitions, index) = (Definitions::of(engine, call.db), call.arg(1));
+    if !definitions.has(&Name::index(index)) {
+        return Err(UNKNOWN);
+    }
+    let all = definitions.list(&Name::aliases());
     let own = call.collect(all.filter(|it| it.1 == index))?;
     call.reply_set(own.len());
     own.iter().for_each(|(alias, _)| call.reply_bulk(alias));
