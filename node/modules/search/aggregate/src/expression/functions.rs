@@ -116,8 +116,9 @@ static FUNCTIONS: &[Function] = &[
     math("ceil", f64::ceil),
     math("exp", f64::exp),
     math("floor", f64::floor),
-    math("log", f64::ln),
-    math("log2", f64::log2),
+    // As in RediSearch, the result for a negative number is `-nan`. C libraries differ in its sign.
+    math("log", |it| if it < 0.0 { -f64::NAN } else { it.ln() }),
+    math("log2", |it| if it < 0.0 { -f64::NAN } else { it.log2() }),
     math("sqrt", f64::sqrt),
     date("minute", |it| time::start_of(it, 60)),
     date("hour", |it| time::start_of(it, 3600)),

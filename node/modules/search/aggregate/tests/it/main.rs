@@ -67,6 +67,8 @@ fn functions() {
     check_expressions(&[
         ("floor(sqrt(@n)) + CEIL(0.1) + abs(-1) + log2(8)", "7"),
         ("abs(@t)", "nan"),
+        ("log(-1)", "-nan"),
+        ("log2(-1)", "-nan"),
         ("upper(@a\\-b)", "HELLO"),
         ("lower(1)", "null"),
         ("substr(@t, 1, -1)", "ell"),
