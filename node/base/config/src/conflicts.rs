@@ -140,6 +140,10 @@ mod tests {
         };
         for (args, told) in [
             (["--tls-dh-params-file", "dh.pem"], Some("elliptic-curve")),
+            (
+                ["--search-default-scorer", "BM25STD.NORM"],
+                Some("treated as"),
+            ),
             (["--raft-port", "0"], None),
             (["--raft-port", "35702"], Some("'cluster-port'")),
             (

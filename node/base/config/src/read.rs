@@ -310,7 +310,11 @@ impl Config {
         if d.kind == Kind::Save && self.given[id] && !value.is_empty() {
             value = format!("{} {value}", self.values[id]).trim().to_string();
         }
-        if let Some(warning) = idle_warning(d, &value) {
+        let replaced = values::synonym(d, &values).map(|_| {
+            let (name, given) = (d.name, values.join(" "));
+            format!("'{name} {given}' is treated as '{name} {value}'.")
+        });
+        if let Some(warning) = idle_warning(d, &value).or(replaced) {
             self.warnings.push(match line {
                 0 => warning,
                 _ => format!("Line {line} of the configuration: {warning}"),
