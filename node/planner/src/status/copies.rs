@@ -33,8 +33,11 @@ fn differences(view: &View<'_>, shard: &Shard) -> Option<Problem> {
 
 fn obstacle(view: &View<'_>, shard: &Shard) -> Option<Problem> {
     let is_able = |id| (view.cluster.report(id)).is_some_and(|it| it.comparison == "waiting");
+    let is_upgraded = |id| (view.cluster.report(id)).is_some_and(|it| !it.comparison.is_empty());
     let (text, remedy) = match view.cluster.primary_report(shard)?.comparison.as_str() {
         "" if !shard.data_members().any(|it| is_able(&it.id)) => return None,
+        // The primary has not yet noticed the last upgrade.
+        "unsupported" if shard.data_members().all(|it| is_upgraded(&it.id)) => return None,
         "" | "unsupported" => ("its copies", "Upgrade all its data nodes."),
         "stalled" => (
             "its copies",

@@ -733,6 +733,18 @@ fn a_clock_error_is_reported_with_its_direction() {
 }
 
 #[test]
+fn an_upgrade_is_advised_only_while_a_data_node_cannot_compare_copies() {
+    for (replicas, is_noted) in [("", true), ("waiting", false)] {
+        let world = cluster()
+            .with("a1", |it| it.comparison = "unsupported".into())
+            .with("b1", |it| it.comparison = replicas.into());
+        let problems = Status::of(&world.observe()).problems;
+        let note = problems.iter().find(|it| it.kind == "copies_not_compared");
+        assert_eq!(note.is_some(), is_noted);
+    }
+}
+
+#[test]
 fn a_stalled_comparison_is_noted() {
     let world = cluster().with("a1", |it| it.comparison = "stalled".into());
     let problems = Status::of(&world.observe()).problems;
