@@ -31,7 +31,7 @@ pub use mode::NodeMode;
 pub use modules::{NO_MODULES, is_built_in};
 pub use password_files::read_passwords;
 pub use plain_text::plain_text;
-pub use previous_release::new_command_in;
+pub use previous_release::{is_unknown_to_1_0, new_command_in};
 pub use read::{Commands, ConfigError};
 pub use set::SetError;
 pub use settings::{

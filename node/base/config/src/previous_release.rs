@@ -1,4 +1,4 @@
-//! Finds text in a node's files that the previous release rejects or misreads, and that therefore
+//! Finds what the previous release rejects or misreads: commands, and text in a node's files that
 //! prevents a rollback.
 
 use super::rewrite::{MARK, marked};
@@ -36,6 +36,11 @@ pub fn new_command_in(rules: &[u8], is_1_0: bool) -> Option<&'static str> {
         let mut lacking = NEW_COMMANDS.into_iter().skip(usize::from(is_1_0));
         lacking.find(|it| it.eq_ignore_ascii_case(name))
     })
+}
+
+/// Returns whether release 1.0 refuses to queue a command with this full name and number of words.
+pub fn is_unknown_to_1_0(name: &str, words: usize) -> bool {
+    NEW_COMMANDS[1..].contains(&name) || matches!(name, "move" | "sismember") && words > 3
 }
 
 /// Returns the edit after which the previous release can read `line`.

@@ -51,6 +51,9 @@ const BEFORE_SUSPECT: &[u8] = b"-ERR The primary failed repeatedly while this co
 const POSITION_LOST: &[u8] = b"-ERR The primary changed or was disconnected during this read. \
     Repeating the command could skip data\r\n";
 
+const UNSUPPORTED: &[u8] = b"-EXECABORT Transaction discarded because the primary runs an earlier \
+    release, which lacks one of its commands or options\r\n";
+
 /// The end of a command that is not sent again.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -60,6 +63,8 @@ pub(super) enum Outcome {
     Refused(Vec<u8>),
     /// It is a transaction whose watches were lost.
     Aborted,
+    /// It is a transaction with a command that the primary lacks.
+    Unsupported,
     /// It is a read that could see a later write of its client, or has been resent too often.
     ReadLost,
     PositionLost,
@@ -86,7 +91,7 @@ impl Outcome {
         match self {
             // A receipt is the original reply, so an error means that the command was rejected.
             Outcome::Executed(reply) if reply.starts_with(b"-") => Report::Unchanged,
-            Outcome::Refused(_) | Outcome::Aborted => Report::Unchanged,
+            Outcome::Refused(_) | Outcome::Aborted | Outcome::Unsupported => Report::Unchanged,
             Outcome::Executed(_)
             | Outcome::ReadLost
             | Outcome::PositionLost
@@ -174,6 +179,7 @@ impl Forwarding {
             match outcome {
                 Outcome::Executed(reply) | Outcome::Refused(reply) => replies.extend(reply),
                 Outcome::Aborted => write::null_array(&mut replies, c.proto),
+                Outcome::Unsupported => replies.extend(UNSUPPORTED),
                 Outcome::ReadLost => replies.extend(Unserved::IN_SERVER.read_lost),
                 Outcome::PositionLost => replies.extend(POSITION_LOST),
                 Outcome::Uncertain => replies.extend(WRITE_LOST),

@@ -492,7 +492,15 @@ fn on_transaction<'a>(
         end += consumed;
     }
     queue.pop();
+    // The client's node may run another release, or rename other commands.
+    let is_known = |argv: &OwnedArgv| {
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        ex.core.table.find(&argv).is_some_and(|it| {
+            (it.subs.is_empty() || argv.len() == 1) && it.spec.arity_ok(argv.len())
+        })
+    };
     let multi = Multi {
+        aborted: !queue.iter().all(is_known),
         queue,
         bytes: last,
         padding_bytes: stored.saturating_sub(last),

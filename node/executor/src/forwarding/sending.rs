@@ -28,6 +28,7 @@ use crate::table::{Entry, Special};
 use crate::texts::POP_UNREAD;
 use bytes::Bytes;
 use holdfast_acl::UserId;
+use holdfast_config::is_unknown_to_1_0;
 use holdfast_engine::fanout::SPREAD;
 use holdfast_engine::policy::Repeat;
 use holdfast_engine::{Engine, Flags, Group};
@@ -259,12 +260,13 @@ impl Forwarding {
             false => None,
         };
 
-        let mut selects = None;
+        let (mut selects, mut needs_1_1) = (None, false);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&argv) {
                 traits.add(core, scripts, (entry, &argv));
                 selects = core.selected_by(entry, &argv).or(selects);
+                needs_1_1 |= is_unknown_to_1_0(&entry.full_name, argv.len());
             }
         }
 
@@ -327,6 +329,7 @@ impl Forwarding {
             unblock: None,
             is_exec,
             is_doomed: is_exec && passed.watches() && !passed.lanes[lane].holds_watches,
+            needs_1_1,
             selects,
             marks: if is_watch {
                 Marks::Missing
@@ -466,6 +469,10 @@ impl Forwarding {
             self.list_sender(core, at.client);
             return None;
         };
+        if first.needs_1_1 && !takes_preludes && lane.sent == 0 {
+            self.settle(core, at, vec![Outcome::Unsupported]);
+            return None;
+        }
         // A command must not overtake the subscriptions that a proxy has received before it.
         let held_ms = self.unconfirmed_since_ms(core, at.client, to);
         let is_held = |it: &Command| it.since_ms >= held_ms;

@@ -92,6 +92,24 @@ fn a_pipeline_keeps_its_state_behind_a_blocked_command() {
 }
 
 #[test]
+fn a_transaction_with_a_command_that_release_1_0_lacks_is_not_sent_to_it() {
+    for command in ["LMOVEM q r LEFT LEFT", "MOVE q 1 REPLACE"] {
+        let mut server = Server::new();
+        server.nodes[1].t.ex.forwarding.disable_preludes();
+        let client = server.connect(1);
+        let pipeline = format!("RPUSH q a; MULTI; SELECT 1; {command}; FLUSHALL; EXEC; LLEN q");
+        let told = server.say(client, &pipeline);
+        assert!(
+            told.contains("-EXECABORT") && told.ends_with(":1"),
+            "{told}"
+        );
+        let silent = format!("CLIENT REPLY OFF; MULTI; {command}; EXEC; CLIENT REPLY ON");
+        assert_eq!(server.say(client, &silent), "+OK");
+        assert!(server.say(client, "MULTI; DEL q; EXEC").ends_with("*1 :1"));
+    }
+}
+
+#[test]
 fn lost_watches_abort_only_their_own_transaction() {
     let mut server = Server::new();
     let client = server.connect(1);

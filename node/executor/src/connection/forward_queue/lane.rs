@@ -88,6 +88,9 @@ pub(crate) struct Command {
     pub is_exec: bool,
     /// The command is an `EXEC` whose watches were lost.
     pub is_doomed: bool,
+    /// The command is a transaction with a command that release 1.0 lacks. Such a primary would
+    /// execute the others.
+    pub needs_1_1: bool,
     /// The database that a transaction selects if it runs.
     pub selects: Option<u16>,
     /// For a `WATCH`, the marks from its latest execution.

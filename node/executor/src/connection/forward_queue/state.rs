@@ -128,7 +128,9 @@ impl Lane {
             let command = &self.commands[*at];
             command.is_doomed
                 || !takes_preludes
-                    && (command.has_prelude() || self.commands[at - 1].selects.is_some())
+                    && (command.has_prelude()
+                        || command.needs_1_1
+                        || self.commands[at - 1].selects.is_some())
         };
         (self.sent.max(1)..upto).find(must_be_first).unwrap_or(upto)
     }

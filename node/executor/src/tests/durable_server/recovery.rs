@@ -288,6 +288,18 @@ fn the_successor_has_the_replies_up_to_the_last_committed_write() {
 }
 
 #[test]
+fn a_transaction_with_a_command_that_only_the_forwarder_has_is_aborted() {
+    for command in ["NOSUCH", "CONFIG NOSUCH", "GET n NOSUCH"] {
+        let mut p = Primary::new();
+        let link = p.link();
+        p.send(link, 1, &format!("{command}\nINCR n\nEXEC"));
+        let replies = p.take(link.id, Kind::Replies).unwrap();
+        assert!(replies.starts_with(b"-EXECABORT"), "{command}");
+        assert_eq!(p.direct("GET n"), "$-1");
+    }
+}
+
+#[test]
 fn blocked_commands_are_recorded_when_they_are_served() {
     let mut old = Primary::new();
     old.direct("XGROUP CREATE s g $ MKSTREAM");
