@@ -10,6 +10,7 @@ use super::{Next, standby, users};
 use crate::Step;
 use crate::cluster::{Cluster, Shard};
 use crate::compatibility::{self, Transfer};
+use crate::report::Member;
 use crate::shape::Balance;
 use holdfast_ids::{SLOTS, SlotSet};
 use std::cmp::Reverse;
@@ -38,7 +39,17 @@ fn found(matched: &Matched<'_>) -> Result<Next, String> {
     }
     matched.all_answer()?;
     if let Some(node) = cluster.nodes.values().find(|node| !node.answers()) {
-        return Err(cluster.silence(&node.name));
+        // Without a primary, an omitted shard cannot remove its silent members.
+        let blocks = |shard: &&Shard| {
+            let answers = |it: &Member| cluster.report(&it.id).is_some();
+            shard.primary.is_none()
+                && shard.member(node.id()).is_some()
+                && shard.data_members().any(answers)
+        };
+        return Err(match matched.omitted().find(blocks) {
+            Some(shard) => matched.no_primary(shard),
+            None => cluster.silence(&node.name),
+        });
     }
     for wanted in &matched.shards {
         wanted.complete(cluster, false)?;

@@ -467,6 +467,17 @@ fn a_node_that_has_outlived_its_shard_is_named_but_not_emptied() {
     );
 }
 
+#[test]
+fn a_node_that_has_outlived_its_shard_is_named_before_the_cluster_is_founded() {
+    let world = World::cluster(&TWO).wiped("a2").with_all(|report| {
+        let peers = report.peers.iter_mut().chain([&mut report.me]);
+        peers.for_each(|it| it.slots.clear());
+        report.logs.iter_mut().for_each(|it| it.slots.clear());
+    });
+    let lines = plan(&declared(&TWO[..1]), &world.observe());
+    assert!(lines[0].contains("while b2 was down"), "{lines:?}");
+}
+
 /// Returns a cluster whose second shard was removed without the knowledge of `b2`.
 fn with_orphan() -> World {
     let mut world = World::cluster(&TWO[..1]);
