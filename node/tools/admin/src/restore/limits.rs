@@ -32,7 +32,10 @@ pub fn shortfall(primaries: &[Info], name: &str) -> &'static str {
     // The fields of `INFO` do not show how much can spill, and a limit that is too low evicts keys.
     let is_tiered = |it: &Info| it.get("ext_storage_state") == Some("on");
     match name == "maxmemory" && primaries.iter().any(is_tiered) {
-        true => "the server now has more in memory. Set it yourself if enough values can spill",
+        true => {
+            "the server now has more in memory. Set it only if enough values can spill, because \
+             an eviction policy deletes the rest"
+        }
         false => "the server has too much data or too few nodes for it",
     }
 }
