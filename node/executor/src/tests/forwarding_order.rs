@@ -93,7 +93,11 @@ fn a_pipeline_keeps_its_state_behind_a_blocked_command() {
 
 #[test]
 fn a_transaction_with_a_command_that_release_1_0_lacks_is_not_sent_to_it() {
-    for command in ["LMOVEM q r LEFT LEFT", "MOVE q 1 REPLACE"] {
+    for command in [
+        "LMOVEM q r LEFT LEFT",
+        "MOVE q 1 REPLACE",
+        "SISMEMBER q a b",
+    ] {
         let mut server = Server::new();
         server.nodes[1].t.ex.forwarding.disable_preludes();
         let client = server.connect(1);
