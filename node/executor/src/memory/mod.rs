@@ -84,6 +84,11 @@ impl MemoryUse {
         self.watch.limit
     }
 
+    /// Returns the usage at which a cache evicts even if `maxmemory` is higher, or 0 if it is unknown.
+    pub(crate) fn cache_limit(&self) -> u64 {
+        self.cache_bytes_max.unwrap_or(0)
+    }
+
     /// Returns whether usage exceeded `maxmemory` at the last check by a command.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full

@@ -488,6 +488,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "total_system_memory" = system,
         "total_system_memory_human" = Human(system),
         "memory_limit" = ex.memory.process_limit(),
+        "memory_cache_limit" = ex.memory.cache_limit(),
         "used_memory_lua" = scripts,
         "used_memory_vm_eval" = scripts,
         "used_memory_lua_human" = Human(scripts),

@@ -421,6 +421,19 @@ fn names_denials_and_error_codes_evict_no_keys() {
 }
 
 #[test]
+fn a_cache_reports_the_limit_that_its_host_allows() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    cap(cluster.pid(node));
+    let expected = format!("memory_cache_limit:{}\r", CAP_BYTES / 4 * 3);
+    let mut client = cluster.client(node);
+    cluster.wait("the limit", |_| {
+        client.ask("INFO memory").contains(&expected)
+    });
+}
+
+#[test]
 fn eviction_during_a_snapshot_takes_only_what_a_write_needs() {
     let mut cluster = Cluster::steady();
     let node = cluster.add_node(&crate::following::PLAIN);

@@ -20,7 +20,7 @@ pub struct Memory {
     pub dataset: u64,
     /// `maxmemory`, or 0 for no limit.
     pub limit: u64,
-    /// The memory of the container or machine, or 0 if it is unknown.
+    /// What the container or machine can hold without eviction, or 0 if it is unknown.
     pub host_limit: u64,
     /// Whether `maxmemory-policy` evicts keys, as opposed to refusing writes.
     pub evicts: bool,
@@ -60,11 +60,15 @@ impl Memory {
                 limit.saturating_add(disk)
             }
         };
+        let host_limit = match number("memory_cache_limit") {
+            bytes @ 1.. if evicts && maxmemory > 0 => bytes,
+            _ => number("memory_limit"),
+        };
         Memory {
             used: used + cold,
             dataset: number("used_memory_dataset") + cold,
             limit: with_disk(maxmemory),
-            host_limit: with_disk(number("memory_limit")),
+            host_limit: with_disk(host_limit),
             evicts,
             cold,
             disk,
@@ -115,8 +119,8 @@ impl Memory {
         match self.host_limit == 0 || needed <= self.host_limit {
             true => Ok(()),
             false => Err(format!(
-                "{place} needs about {} for the data, but its container or machine has {}. Add \
-                 memory,{} or override with --ignore-maxmemory",
+                "{place} needs about {} for the data, but its container or machine has room for \
+                 {}. Add memory,{} or override with --ignore-maxmemory",
                 bytes(needed),
                 bytes(self.host_limit),
                 self.tiering_advice()
@@ -128,6 +132,21 @@ impl Memory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cache_holds_less_than_its_host_has() {
+        for (maxmemory, policy, limit) in [
+            (2000, "allkeys-lru", 750),
+            (0, "allkeys-lru", 1000),
+            (2000, "noeviction", 1000),
+        ] {
+            let memory = Memory::read(&Info::from(format!(
+                "maxmemory:{maxmemory}\r\nmaxmemory_policy:{policy}\r\nmemory_limit:1000\r\n\
+                 memory_cache_limit:750\r\n"
+            )));
+            assert_eq!(memory.host_limit, limit, "{maxmemory} {policy}");
+        }
+    }
 
     #[test]
     fn disk_space_counts_while_values_can_spill() {

@@ -11,7 +11,10 @@ pub fn meets(primary: &Info, name: &str, value: &str) -> bool {
     let memory = Memory::read(primary);
     let used = memory.used - memory.cold;
     let needs_to_spill = (1..used).contains(&field("maxmemory"));
+    // Any `maxmemory` makes a cache evict what is too close to the host's limit.
+    let evicts_for_host = memory.evicts && (1..used).contains(&field("memory_cache_limit"));
     match name {
+        "maxmemory" if evicts_for_host => false,
         "ext-storage-capacity" if needs_to_spill => memory.used <= limit,
         "ext-storage-capacity" => field("ext_storage_live_bytes") <= limit,
         "maxmemory" if value.ends_with('%') => {
@@ -77,6 +80,23 @@ mod tests {
         let info = "used_memory:500\r\ntotal_system_memory:9000\r\nmemory_limit:1000\r\n";
         let info = Info::from(info.to_owned());
         assert!(meets(&info, "maxmemory", "50%") && !meets(&info, "maxmemory", "49%"));
+    }
+
+    #[test]
+    fn a_cache_must_also_fit_into_its_host() {
+        for (policy, cache_limit, is_met) in [
+            ("allkeys-lru", 500, true),
+            ("allkeys-lru", 499, false),
+            ("noeviction", 499, true),
+        ] {
+            let info = Info::from(format!(
+                "used_memory:500\r\nmemory_limit:600\r\nmemory_cache_limit:{cache_limit}\r\n\
+                 maxmemory_policy:{policy}\r\n"
+            ));
+            for value in ["1000", "95%"] {
+                assert_eq!(meets(&info, "maxmemory", value), is_met, "{policy} {value}");
+            }
+        }
     }
 
     #[test]
