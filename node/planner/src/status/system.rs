@@ -231,10 +231,12 @@ fn upgrade(view: &View<'_>) -> Option<Problem> {
         text = format!("{text}. Not upgraded: {old}");
         when = "When all nodes are upgraded";
     } else if let Some((seconds, name)) = timers.min() {
-        let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+        let time = match seconds {
+            0 => "once all nodes are known to be upgraded".into(),
+            _ => format!("in {} h {} min", seconds / 3600, seconds / 60 % 60),
+        };
         text += &format!(
-            ". It will be finalized automatically in {hours} h {minutes} min \
-             (upgrade-finalize-seconds on {name})"
+            ". It will be finalized automatically {time} (upgrade-finalize-seconds on {name})"
         );
     }
     let remedy = format!("{when}, run 'holdfast upgrade finalize HOST:PORT'.");

@@ -344,6 +344,10 @@ fn findings_that_a_node_reports() {
         "upgrade_not_finalized",
     );
     assert!(status.problems[0].message.contains("check is pending"));
+    let overdue = cluster()
+        .with_all(|it| (it.is_finalized, it.finalizes_in_seconds) = (Some(false), Some(0)));
+    let status = check(overdue, Healthy, "upgrade_not_finalized");
+    assert!(status.problems[0].message.contains("once all nodes"));
 }
 
 #[test]
