@@ -256,6 +256,8 @@ pub struct RdbReader {
     doing: &'static str,
     /// Decompression buffers for a key and a string value.
     scratch: [Vec<u8>; 2],
+    /// The offset at which the batch was last empty. One batch can span many feeds.
+    batch_from: u64,
 }
 
 /// The limits at which a batch is full.
@@ -314,6 +316,7 @@ impl RdbReader {
             stored_sum: None,
             doing: "start",
             scratch: Default::default(),
+            batch_from: 0,
         }
     }
 

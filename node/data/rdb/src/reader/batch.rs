@@ -35,7 +35,10 @@ impl RdbReader {
         batch: &mut LoadBatch,
         size: BatchSize,
     ) -> Result<Option<Event>, RdbError> {
-        let from = self.offset();
+        if batch.is_empty() {
+            self.batch_from = self.offset();
+        }
+        let from = self.batch_from;
         loop {
             if self.is_at_record() {
                 self.read_small_keys(batch, size, from);
@@ -230,8 +233,37 @@ fn read_small_key(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{RdbVersion, RdbWriter};
-    use holdfast_engine::{StrRef, ValueRef};
+    use crate::{DumpCodec, RdbVersion, RdbWriter};
+    use holdfast_engine::{Engine, EngineConfig, StrRef, ValueRef};
+
+    #[test]
+    fn a_batch_keeps_its_byte_limit_across_feeds() {
+        let mut writer = RdbWriter::new(RdbVersion::V80);
+        let text = Vec::from_iter(0..=u8::MAX);
+        for key in 0..100 {
+            writer.key_piece(0, &[key], None, ValueRef::Str(StrRef::Bytes(&text)), 0);
+        }
+        writer.finish();
+        let file = writer.take();
+        let size = BatchSize {
+            keys: 512,
+            bytes: 1000,
+        };
+        let placer = Engine::new(EngineConfig::default(), Box::new(DumpCodec::default())).placer();
+        for chunk_bytes in [10, 300, file.len()] {
+            let (mut reader, mut batch) = (RdbReader::default(), LoadBatch::new(placer));
+            let mut sizes = Vec::new();
+            for chunk in file.chunks(chunk_bytes) {
+                reader.feed(chunk);
+                while reader.poll_batch(&mut batch, size).unwrap().is_some() {
+                    sizes.push(batch.len());
+                    batch.clear();
+                }
+            }
+            assert_eq!(sizes.iter().sum::<usize>(), 100);
+            assert!(sizes.iter().all(|it| *it <= 5), "{chunk_bytes}: {sizes:?}");
+        }
+    }
 
     #[test]
     fn strings_are_read_in_place_wherever_the_input_is_split() {
