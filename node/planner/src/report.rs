@@ -287,6 +287,8 @@ pub struct Usage {
     pub resident_bytes: u64,
     /// The memory of the container or else the machine, or 0 if unknown.
     pub memory_limit_bytes: u64,
+    /// The usage at which a cache evicts because of that limit, or 0 if unknown.
+    pub cache_limit_bytes: u64,
     /// How far the data can grow within that limit. `None` if it is unknown.
     pub memory_room_bytes: Option<u64>,
     /// The part of `memory_bytes` that does not count against `maxmemory`, such as log buffers.
@@ -404,6 +406,14 @@ impl NodeReport {
         self.usage.maxmemory_bytes > 0 && policy.is_some_and(|it| it != "noeviction")
     }
 
+    /// Returns `maxmemory`, or the lower usage at which a cache evicts on a host that is too small.
+    pub fn data_limit_bytes(&self) -> u64 {
+        match self.usage.cache_limit_bytes {
+            limit @ 1.. if self.is_cache() => limit.min(self.usage.maxmemory_bytes),
+            _ => self.usage.maxmemory_bytes,
+        }
+    }
+
     /// Returns the directive that determines `databases`.
     pub fn databases_directive(&self) -> &'static str {
         match self.is_cluster {
@@ -449,7 +459,7 @@ impl NodeReport {
     /// Returns whether the node belongs to a standby, which ignores `maxmemory`, and exceeds it by
     /// more than the copy of an equally large, full cache would.
     pub fn is_overfull_standby(&self) -> bool {
-        let limit = self.usage.maxmemory_bytes;
+        let limit = self.data_limit_bytes();
         limit > 0
             && !self.me.is_witness
             && self.logs.iter().any(|it| it.is_standby)

@@ -337,6 +337,7 @@ fn usage(ex: &Executor) -> Usage {
         maxmemory_bytes: core.settings.memory_bytes_max,
         system_memory_bytes: core.host.machine().1,
         memory_limit_bytes: core.host.memory_limit(),
+        cache_limit_bytes: ex.memory.cache_limit(),
         memory_room_bytes: Some(core.host.memory_room()).filter(|it| *it < u64::MAX),
         uncounted_bytes,
         evictable_bytes: Some((data_bytes as f64 * evictable_share) as u64),

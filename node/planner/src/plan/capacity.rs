@@ -26,7 +26,7 @@ pub(super) fn batch_bytes(target: &Wanted<'_>) -> u64 {
     let reports = target.data_nodes().filter_map(|it| it.report.as_ref());
     reports
         .filter(|it| it.is_cache())
-        .map(|it| it.usage.maxmemory_bytes.div_ceil(BATCHES_PER_CACHE))
+        .map(|it| it.data_limit_bytes().div_ceil(BATCHES_PER_CACHE))
         .fold(BATCH_BYTES, u64::min)
 }
 
@@ -59,7 +59,7 @@ pub(super) fn check_memory(node: &Node, primary: &Node, may_evict: bool) -> Resu
         return Ok(());
     };
     let own = usage_after_joining(report, from);
-    let has_same_memory = limit(&own) >= limit(&from.usage);
+    let has_same_memory = limit(&own) >= limit(&usage_of(from, from.is_cache()));
     if node.peer.is_witness || from.usage.keys == 0 || has_same_memory && from.usage.cold_bytes == 0
     {
         return Ok(());
@@ -81,10 +81,20 @@ pub(super) fn check_memory(node: &Node, primary: &Node, may_evict: bool) -> Resu
         maxmemory_bytes: own.maxmemory_bytes,
         system_memory_bytes: own.system_memory_bytes,
         memory_limit_bytes: own.memory_limit_bytes,
+        cache_limit_bytes: own.cache_limit_bytes,
         evictable_bytes: from.usage.evictable_bytes.filter(|_| report.is_cache()),
         ..from.usage.clone()
     };
     shortage(&filled, 0, 0, may_evict).map_or(Ok(()), |it| Err(format!("{} {it}", node.name)))
+}
+
+/// Returns the node's usage, with the limit for caches only if that applies.
+fn usage_of(node: &NodeReport, is_cache: bool) -> Usage {
+    let mut usage = node.usage.clone();
+    if !is_cache {
+        usage.cache_limit_bytes = 0;
+    }
+    usage
 }
 
 /// Returns the node's usage with the replicated settings of `member`: tiering, and `maxmemory` if
@@ -92,7 +102,7 @@ pub(super) fn check_memory(node: &Node, primary: &Node, may_evict: bool) -> Resu
 fn usage_after_joining(node: &NodeReport, member: &NodeReport) -> Usage {
     let inherits =
         (node.is_maxmemory_shared, member.is_maxmemory_shared) == (Some(false), Some(true));
-    let mut usage = node.usage.clone();
+    let mut usage = usage_of(node, node.is_cache() || inherits && member.is_cache());
     let shared = member.usage.active_tiering().filter(|it| it.is_shared);
     // A node that has not joined may still wait for its first upgrade to be finalized.
     let is_enabled = usage
@@ -113,14 +123,16 @@ fn usage_after_joining(node: &NodeReport, member: &NodeReport) -> Usage {
             ..Tiering::default()
         });
     }
-    if inherits && (will_spill || limit(&usage) < limit(&member.usage)) {
+    let members_limit = limit(&usage_of(member, member.is_cache()));
+    if inherits && (will_spill || limit(&usage) < members_limit) {
         usage.maxmemory_bytes = member.usage.maxmemory_bytes;
     }
     usage
 }
 
 fn limit(usage: &Usage) -> u64 {
-    let limits = [usage.maxmemory_bytes, host_bytes(usage)].into_iter();
+    let (max, cache) = (usage.maxmemory_bytes, usage.cache_limit_bytes);
+    let limits = [max, cache, host_bytes(usage)].into_iter();
     limits.filter(|it| *it > 0).min().unwrap_or(u64::MAX)
 }
 
@@ -189,11 +201,15 @@ fn shortage(usage: &Usage, bytes: u64, unspillable: u64, may_evict: bool) -> Opt
         0 => other,
         _ => "Set 'ext-storage-enabled yes' on it",
     };
+    let needed = [usage.unevictable_bytes(), usage.total_bytes()].map(|it| it + bytes);
+    let more_memory = remedy_or("Give it more memory, or delete keys");
+    let cache = usage.cache_limit_bytes;
+    if cache > 0 && !(1..=cache).contains(&max) {
+        return check(needed, cache, ", but its machine has room for", more_memory);
+    }
     if max == 0 || (1..max).contains(&machine) {
         let needed = usage.memory_bytes + usage.cold_bytes + bytes;
-        let remedy = remedy_or("Give it more memory, or delete keys");
-        return exceeds(needed, machine, ", but its machine has", remedy);
+        return exceeds(needed, machine, ", but its machine has", more_memory);
     }
-    let needed = [usage.unevictable_bytes(), usage.total_bytes()].map(|it| it + bytes);
     check(needed, max, ", but its 'maxmemory' is", remedy_or(remedy))
 }

@@ -348,7 +348,7 @@ pub fn apply(cluster: &mut Cluster, step: &Step) {
             report.databases = u32::MAX;
             let usage = &mut report.usage;
             (usage.maxmemory_bytes, usage.system_memory_bytes) = (0, 0);
-            usage.memory_limit_bytes = 0;
+            (usage.memory_limit_bytes, usage.cache_limit_bytes) = (0, 0);
             for report in cluster.reports_mut() {
                 report.local_users.clear();
             }

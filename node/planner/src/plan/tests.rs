@@ -335,6 +335,33 @@ fn a_full_cache_is_rebalanced_or_shrinks_only_on_request() {
 }
 
 #[test]
+fn a_cache_gets_only_what_its_host_holds_without_eviction() {
+    let refusal = "room for 100 MiB. To let the cache evict";
+    for (shape, small, cache_mib, policy, may_evict, expected) in [
+        (&TWO[..1], "a1", 100, "allkeys-lru", false, refusal),
+        (&TWO[..1], "b1", 100, "allkeys-lru", false, refusal),
+        (&TWO[..1], "a1", 100, "allkeys-lru", true, "Done"),
+        (&TWO[..1], "a1", 100, "noeviction", false, "Done"),
+        (&TWO[..1], "a1", 200, "allkeys-lru", false, "Done"),
+        (&["b1 w1", TWO[1]], "b1", 70, "allkeys-lru", false, "70 MiB"),
+    ] {
+        let mut cluster = full(World::cluster(&TWO), policy, 80);
+        for report in cluster.nodes.values_mut().flat_map(|it| &mut it.report) {
+            report.usage.maxmemory_bytes = 1 << 30;
+            if report.me.id == small {
+                report.usage.cache_limit_bytes = cache_mib << 20;
+            }
+        }
+        let shape = Shape {
+            may_evict,
+            ..declared(shape)
+        };
+        let end = format!("{:?}", preview(&shape, &cluster).end);
+        assert!(end.contains(expected), "{small}, {policy}: {end}");
+    }
+}
+
+#[test]
 fn a_smaller_node_gets_data_only_if_it_fits() {
     let mut promoted = declared(&TWO);
     promoted.shards[0].primary = Some(address("b1"));

@@ -304,7 +304,7 @@ fn resources(node: &NodeStatus, report: &NodeReport) -> Vec<Problem> {
                 "maxmemory is {max_mib} MiB on {name}, whose container or machine has only \
                  {limit_mib} MiB"
             ),
-            "The system would kill the node first. Add memory, or run CONFIG SET maxmemory 75%",
+            "The node evicts or refuses writes earlier. Add memory, or run CONFIG SET maxmemory 75%",
         ));
     }
     // Only a cache evicts before it runs out of room.

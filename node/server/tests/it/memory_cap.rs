@@ -1,6 +1,7 @@
 //! Sends generated commands with large results through a proxy to nodes with little memory and
 //! default settings. `PROPTEST_RNG_SEED` selects their sizes, order and wrapping.
 
+mod caches;
 mod fan_out;
 
 use crate::harness::client::{encode, words};
@@ -418,19 +419,6 @@ fn names_denials_and_error_codes_evict_no_keys() {
         client.ok("SET other v");
         assert_eq!(client.ask("GET k"), "v", "{command}");
     }
-}
-
-#[test]
-fn a_cache_reports_the_limit_that_its_host_allows() {
-    let mut cluster = Cluster::steady();
-    let node = cluster.add_node(&crate::following::PLAIN);
-    cluster.start(node);
-    cap(cluster.pid(node));
-    let expected = format!("memory_cache_limit:{}\r", CAP_BYTES / 4 * 3);
-    let mut client = cluster.client(node);
-    cluster.wait("the limit", |_| {
-        client.ask("INFO memory").contains(&expected)
-    });
 }
 
 #[test]

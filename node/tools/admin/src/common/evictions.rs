@@ -48,7 +48,7 @@ impl Evictions {
             return false;
         };
         let limit = |id: &str| {
-            let bytes = cluster.report(id).map(|it| it.usage.maxmemory_bytes);
+            let bytes = cluster.report(id).map(|it| it.data_limit_bytes());
             bytes.filter(|it| *it > 0).unwrap_or(u64::MAX)
         };
         let mut kept = shape.members().filter_map(|name| cluster.find(name));

@@ -20,8 +20,10 @@ pub struct Memory {
     pub dataset: u64,
     /// `maxmemory`, or 0 for no limit.
     pub limit: u64,
-    /// What the container or machine can hold without eviction, or 0 if it is unknown.
+    /// The memory of the container or machine, or 0 if it is unknown.
     pub host_limit: u64,
+    /// What a cache keeps within `host_limit`, or 0 if it is unknown.
+    pub cache_limit: u64,
     /// Whether `maxmemory-policy` evicts keys, as opposed to refusing writes.
     pub evicts: bool,
     /// The part of `used` that is only on disk.
@@ -60,15 +62,12 @@ impl Memory {
                 limit.saturating_add(disk)
             }
         };
-        let host_limit = match number("memory_cache_limit") {
-            bytes @ 1.. if evicts && maxmemory > 0 => bytes,
-            _ => number("memory_limit"),
-        };
         Memory {
             used: used + cold,
             dataset: number("used_memory_dataset") + cold,
             limit: with_disk(maxmemory),
-            host_limit: with_disk(host_limit),
+            host_limit: with_disk(number("memory_limit")),
+            cache_limit: with_disk(number("memory_cache_limit")),
             evicts,
             cold,
             disk,
@@ -80,6 +79,11 @@ impl Memory {
     /// Whether the server deletes keys when it reaches its limit.
     pub fn can_evict(&self) -> bool {
         self.limit > 0 && self.evicts
+    }
+
+    /// Returns whether the server deletes keys to keep its usage below `bytes`.
+    pub fn evicts_below(&self, bytes: u64) -> bool {
+        self.can_evict() && (self.limit < bytes || (1..bytes).contains(&self.cache_limit))
     }
 
     /// Checks that the server at `place` can hold `needed` bytes in total.
@@ -116,13 +120,17 @@ impl Memory {
     }
 
     fn check_host(&self, place: &Place, needed: u64) -> Result<(), String> {
-        match self.host_limit == 0 || needed <= self.host_limit {
+        let room = match self.evicts_below(needed) {
+            true => self.cache_limit,
+            false => self.host_limit,
+        };
+        match room == 0 || needed <= room {
             true => Ok(()),
             false => Err(format!(
                 "{place} needs about {} for the data, but its container or machine has room for \
                  {}. Add memory,{} or override with --ignore-maxmemory",
                 bytes(needed),
-                bytes(self.host_limit),
+                bytes(room),
                 self.tiering_advice()
             )),
         }
@@ -135,6 +143,7 @@ mod tests {
 
     #[test]
     fn a_cache_holds_less_than_its_host_has() {
+        let place = crate::common::command_line::parse_place("a:1").unwrap();
         for (maxmemory, policy, limit) in [
             (2000, "allkeys-lru", 750),
             (0, "allkeys-lru", 1000),
@@ -144,7 +153,9 @@ mod tests {
                 "maxmemory:{maxmemory}\r\nmaxmemory_policy:{policy}\r\nmemory_limit:1000\r\n\
                  memory_cache_limit:750\r\n"
             )));
-            assert_eq!(memory.host_limit, limit, "{maxmemory} {policy}");
+            let fits = |needed| memory.check_fits(&place, needed).is_ok();
+            assert!(fits(limit) && !fits(limit + 1), "{maxmemory} {policy}");
+            assert_eq!(memory.evicts_below(limit + 1), limit == 750);
         }
     }
 

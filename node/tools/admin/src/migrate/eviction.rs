@@ -93,12 +93,12 @@ pub(super) fn check_room_to_grow(
     data_bytes: u64,
 ) -> Result<(), String> {
     let ample = data_bytes.saturating_mul(2).saturating_add(BUFFER_BYTES);
-    match node.memory.can_evict() && node.memory.limit < ample {
+    match node.memory.evicts_below(ample) {
         true => Err(format!(
             "{} evicts keys at its maxmemory, and {replica} would delete them too as its replica. \
-             Raise maxmemory to {}, or set 'maxmemory-policy noeviction' on each node until the \
-             move is finished (--finish), or accept evictions on both servers with \
-             --ignore-maxmemory",
+             Raise maxmemory to {}, on a host with room for that, or set 'maxmemory-policy \
+             noeviction' on each node until the move is finished (--finish), or accept evictions \
+             on both servers with --ignore-maxmemory",
             node.place,
             bytes(ample)
         )),

@@ -7,27 +7,34 @@ use holdfast_client::Info;
 /// [`LIMITS`](crate::common::settings::LIMITS).
 pub fn meets(primary: &Info, name: &str, value: &str) -> bool {
     let field = |name| primary.number(name).unwrap_or(0);
-    let limit: u64 = value.trim_end_matches('%').parse().unwrap_or(0);
+    let limit: u64 = value.parse().unwrap_or(0);
     let memory = Memory::read(primary);
-    let used = memory.used - memory.cold;
-    let needs_to_spill = (1..used).contains(&field("maxmemory"));
-    // Any `maxmemory` makes a cache evict what is too close to the host's limit.
-    let evicts_for_host = memory.evicts && (1..used).contains(&field("memory_cache_limit"));
+    let needs_to_spill = (1..memory.used - memory.cold).contains(&field("maxmemory"));
     match name {
-        "maxmemory" if evicts_for_host => false,
         "ext-storage-capacity" if needs_to_spill => memory.used <= limit,
         "ext-storage-capacity" => field("ext_storage_live_bytes") <= limit,
-        "maxmemory" if value.ends_with('%') => {
-            let available = match field("memory_limit") {
-                0 => field("total_system_memory"),
-                bytes => bytes,
-            };
-            used <= (available / 100).saturating_mul(limit)
-        }
-        "maxmemory" => used <= limit,
+        "maxmemory" => holds(primary, primary, value),
         "min-replicas-to-write" => field("connected_slaves") >= limit,
         _ => field("durability_voters") >= limit,
     }
+}
+
+/// Returns whether `node` could keep the data of `primary` in memory under `maxmemory`.
+pub fn holds(node: &Info, primary: &Info, maxmemory: &str) -> bool {
+    let field = |name| node.number(name).unwrap_or(0);
+    let memory = Memory::read(primary);
+    let used = memory.used - memory.cold;
+    let available = match field("memory_limit") {
+        0 => field("total_system_memory"),
+        bytes => bytes,
+    };
+    let limit = match maxmemory.strip_suffix('%') {
+        Some(percent) => (available / 100).saturating_mul(percent.parse().unwrap_or(0)),
+        None => maxmemory.parse().unwrap_or(0),
+    };
+    // Any `maxmemory` makes a cache evict what is too close to the host's limit.
+    let evicts_for_host = memory.evicts && (1..used).contains(&field("memory_cache_limit"));
+    used <= limit && !evicts_for_host
 }
 
 /// Explains why the `primaries` do not meet a limit.

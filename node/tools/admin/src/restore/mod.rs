@@ -208,6 +208,9 @@ impl Restore {
             return Ok(());
         }
         self.primaries.survey_replicas(&mut self.screen)?;
+        if self.settings.as_ref().is_some_and(|it| it.sets_eviction()) {
+            self.primaries.assume_eviction();
+        }
         if self.primaries.check_memory(&self.inventory.memory).is_ok() {
             return Ok(());
         }
@@ -264,7 +267,8 @@ impl Restore {
         }
         let mut missing = self.report(tally, definitions, missing, started);
         if let Some(settings) = settings {
-            missing.extend(settings.finish(aim == Aim::Look, &mut self.screen));
+            let replicas = self.primaries.replicas();
+            missing.extend(settings.finish(aim == Aim::Look, &replicas, &mut self.screen));
         }
         Ok(missing)
     }

@@ -205,6 +205,24 @@ impl Primaries {
         Ok(())
     }
 
+    /// Returns the address of each surveyed replica, and that of its primary.
+    pub fn replicas(&self) -> Vec<[Place; 2]> {
+        let pairs = self.all.iter().flat_map(|primary| {
+            let pair = |replica: &Facts| [replica.place.clone(), primary.facts.place.clone()];
+            primary.replicas.iter().map(pair)
+        });
+        pairs.collect()
+    }
+
+    /// Treats all surveyed nodes as if they had an eviction policy.
+    pub fn assume_eviction(&mut self) {
+        for it in &mut self.all {
+            for node in std::iter::once(&mut it.facts).chain(&mut it.replicas) {
+                node.memory.evicts = true;
+            }
+        }
+    }
+
     /// Checks that the data fits in memory.
     ///
     /// # Errors
@@ -280,7 +298,7 @@ fn evictions(before: &Facts, evicted_keys: u64) -> Option<String> {
     let count = evicted_keys.saturating_sub(before.memory.evicted_keys);
     (count > 0).then(|| {
         format!(
-            "{} has evicted {} during the restore because it reached its maxmemory",
+            "{} has evicted {} during the restore because it reached its memory limit",
             before.place,
             counted(count, "key")
         )

@@ -3,7 +3,7 @@
 //! Most are applied before the keys, which may depend on them. The limits follow once the size of
 //! the data is known. The default user is last, because its password is known only as a hash.
 
-use super::limits::{meets, shortfall};
+use super::limits::{holds, meets, shortfall};
 use super::point::{Plan, Point};
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, Server};
@@ -11,7 +11,7 @@ use crate::common::screen::Screen;
 use crate::common::settings::{DEFAULT_USER, LIMITS, Settings, Transfer};
 use holdfast_archive::format_time;
 use holdfast_client::cluster::Topology;
-use holdfast_client::{ClientError, Info, Target};
+use holdfast_client::{ClientError, Info, Place, Target};
 
 /// The fields of [`primaries`] that a backup may have taken for a shard's ID.
 const IDENTITIES: [&str; 5] = [
@@ -123,6 +123,13 @@ impl SettingsRestore {
         })
     }
 
+    /// Returns whether [`begin`](Self::begin) selects a policy that evicts keys.
+    pub fn sets_eviction(&self) -> bool {
+        let changes = self.transfer.changes();
+        let policy = changes.directives.get("maxmemory-policy");
+        self.applies && policy.is_some_and(|it| it != "noeviction")
+    }
+
     /// Applies what precedes the keys. Returns the new value of `proto-max-bulk-len`, if any.
     pub fn begin(&mut self) -> Option<usize> {
         if self.applies {
@@ -135,12 +142,18 @@ impl SettingsRestore {
     }
 
     /// Applies the rest, and prints the outcome. Returns descriptions of what is missing.
-    pub fn finish(mut self, is_dry_run: bool, screen: &mut Screen) -> Vec<String> {
+    /// `replicas` are paired with their primaries.
+    pub fn finish(
+        mut self,
+        is_dry_run: bool,
+        replicas: &[[Place; 2]],
+        screen: &mut Screen,
+    ) -> Vec<String> {
         let restored = match (self.applies, is_dry_run) {
             (false, _) => Settings::default(),
             (true, true) => self.transfer.changes(),
             (true, false) => {
-                self.apply_rest();
+                self.apply_rest(replicas);
                 self.transfer.applied.clone()
             }
         };
@@ -165,10 +178,20 @@ impl SettingsRestore {
         failures
     }
 
-    fn apply_rest(&mut self) {
+    fn apply_rest(&mut self, replicas: &[[Place; 2]]) {
         let primaries = primaries(&self.to.target, self.is_cluster).unwrap_or_default();
+        let info = |place: &Place| {
+            let mut peer = Peer::new(Server::at(place.clone(), &self.to.target));
+            peer.info(&["INFO"]).ok()
+        };
+        // A replica's `maxmemory` applies after a failover.
+        let pair = |[replica, primary]: &[Place; 2]| Some((info(replica)?, info(primary)?));
+        let replicas = Vec::from_iter(replicas.iter().filter_map(pair));
         let is_met = |name: &str, value: &str| {
-            !primaries.is_empty() && primaries.iter().all(|it| meets(it, name, value))
+            let mut replicas = replicas.iter().filter(|_| name == "maxmemory");
+            !primaries.is_empty()
+                && primaries.iter().all(|it| meets(it, name, value))
+                && replicas.all(|(replica, primary)| holds(replica, primary, value))
         };
         let transfer = &mut self.transfer;
         let failures =

@@ -131,9 +131,13 @@ fn shares_settings(node: &Node) -> Result<(), String> {
 /// Checks that each node of `mirror` can hold the data of `source`.
 pub fn capacity(source: &Shard, to: &Site, mirror: &Shard) -> Result<(), String> {
     let memory = |shard: &Shard, node: &str| shard.info(node).map(|it| Memory::read(&it));
-    let needed = memory(source, &source.nodes[0])?.dataset;
-    to.running(mirror)
-        .try_for_each(|it| memory(mirror, it)?.check_fits(&parse_place(it)?, needed))
+    let from = memory(source, &source.nodes[0])?;
+    to.running(mirror).try_for_each(|node| {
+        let mut own = memory(mirror, node)?;
+        // The standby takes the eviction policy of its source.
+        own.evicts |= from.evicts;
+        own.check_fits(&parse_place(node)?, from.dataset)
+    })
 }
 
 /// Checks that each node of a shard can connect to each node of its peer, since any of them can lead.
