@@ -104,6 +104,18 @@ fn name_of(found: &Survivor) -> String {
     name.unwrap_or_else(|| "that is not a member".into())
 }
 
+/// Returns whether the survivor needs a witness, and nothing else, to elect a primary.
+fn has_majority_with_witnesses(found: &Survivor) -> bool {
+    let voters = || found.members.iter().filter(|(_, _, is_voter)| *is_voter);
+    let witnesses = voters()
+        .filter(|(_, it, _)| it.role == Role::Witness)
+        .count();
+    found.ended.is_none()
+        && voters().any(|(id, ..)| *id == found.node)
+        && witnesses > 0
+        && (witnesses + 1) * 2 > voters().count()
+}
+
 fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>, is_server: bool) -> String {
     let entry = |id: Option<EntryId>| match id {
         Some(id) => format!("entry {} of term {}", id.index, id.term),
@@ -139,7 +151,8 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>, is_server: bool)
         // Also show the leader's id, which the operator needs to compare the logs of two surviving
         // nodes. In openraft, one term can have several leaders, and entries from the leader with
         // the greater id replace those from the others.
-        out += &format!("The last entry was written by leader {}.\n", last.leader);
+        let leader = last.leader;
+        out += &format!("The last entry was written by leader {leader} (its Raft ID).\n");
     }
     if let Some(why) = &found.ended {
         out += &format!(
@@ -152,6 +165,10 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>, is_server: bool)
         out += "ACKNOWLEDGED WRITES ARE MISSING HERE: this node lacks entries that are known to \
              be committed.\n";
     }
+    if has_majority_with_witnesses(found) {
+        out += "\nIF THE WITNESS'S DISK SURVIVES, START THIS NODE AND THE WITNESS FIRST. They are a \
+             majority, and can\nrecover the writes that a rebuild discards.\n";
+    }
     for (index, job) in undecided {
         out += &format!(
             "\nEntry {index} hands slots to another shard (migration {job}), and is not known to \
@@ -161,8 +178,9 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>, is_server: bool)
         );
     }
     out += "
-What may be lost: every write after the last entry that the other voters acknowledged without this node. This node
-cannot determine whether there are any. If another data node of this shard survives, inspect it with this command first,
+What may be lost: every write after the last entry that the other voters acknowledged without this node, even if
+a witness has it. This node cannot determine whether there are any.
+If another data node of this shard survives, inspect it with this command first,
 and rebuild from the node whose last entry has the higher term. If the terms are equal, choose the greater
 leader ID (ordered 0 to 9, then a to f). Only if those are also equal, choose the higher entry index.
 Unacknowledged writes that this node has will count as committed.
@@ -232,6 +250,31 @@ mod tests {
         let text = describe(&found, &BTreeMap::new(), false);
         assert!(text.contains(&format!("leader {leader}")), "{text}");
         assert!(text.contains("the greater\nleader"), "{text}");
+    }
+
+    #[test]
+    fn report_advises_a_start_if_the_node_and_the_witness_are_a_majority() {
+        use Role::{Data, Witness};
+        for (roles, is_advised) in [
+            (&[Data, Data, Witness][..], true),
+            (&[Data, Data, Data, Witness], false),
+            (&[Data], false),
+        ] {
+            let member = |(role, id): (&Role, u8)| {
+                let member = holdfast_raft_log::Member {
+                    name: holdfast_ids::NodeId([id; 20]),
+                    role: *role,
+                    level: 1,
+                };
+                (MemberId([id; 20]), member, true)
+            };
+            let found = Survivor {
+                members: roles.iter().zip(2..).map(member).collect(),
+                ..found()
+            };
+            let text = describe(&found, &BTreeMap::new(), false);
+            assert_eq!(text.contains("THE WITNESS FIRST"), is_advised, "{text}");
+        }
     }
 
     /// The rebuild report must warn if the node is not a member, because the shard's actual members
