@@ -446,6 +446,25 @@ fn migrate_and_restore_check_every_node_of_a_durable_server_for_evictions() {
 }
 
 #[test]
+fn migrate_does_not_copy_a_policy_that_would_make_a_replica_evict() {
+    let mut cluster = Cluster::steady();
+    let (old, mut source) = plain(&mut cluster, &["maxmemory-policy allkeys-lru"]);
+    source.ok("DEBUG POPULATE 10000 key 1000");
+    let (primary, mut target) = plain(&mut cluster, &[]);
+    let (_, mut replica) = plain(&mut cluster, &["maxmemory 30mb"]);
+    let to = cluster.port(primary);
+    replica.ok(&format!("REPLICAOF 127.0.0.1 {to}"));
+    cluster.wait("the replica", |_| {
+        replica.info("replication", "master_link_status").as_deref() == Some("up")
+    });
+    succeeds(migrate(cluster.port(old), to, &[]), &[]);
+    for client in [&mut target, &mut replica] {
+        let policy = client.info("memory", "maxmemory_policy");
+        assert_eq!(policy.as_deref(), Some("noeviction"));
+    }
+}
+
+#[test]
 fn migrate_notices_a_restart_of_the_source() {
     let mut cluster = Cluster::new();
     let (old, mut source) = plain(&mut cluster, &[]);

@@ -70,7 +70,7 @@ impl Move {
 
 /// Returns the state of `primary` and of its replicas, except for `other`, the other server of the
 /// migration.
-fn data_nodes(
+pub(super) fn data_nodes(
     peer: &mut Peer,
     primary: &Facts,
     other: &Facts,

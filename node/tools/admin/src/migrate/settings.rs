@@ -3,7 +3,7 @@
 //! The new server keeps what it has of its own. Clients are switched only if their logins work.
 
 use super::Move;
-use super::eviction::check_room_to_grow;
+use super::eviction::{check_room_to_grow, data_nodes};
 use super::preflight::all_obstacles;
 use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
@@ -90,7 +90,8 @@ impl Move {
         from: &Facts,
         to: &Facts,
     ) -> Result<(Settings, Transfer), String> {
-        let mut source = read_source(&mut self.from, from, std::iter::once(to))?;
+        let nodes = data_nodes(&mut self.to, to, from, &mut self.screen)?;
+        let mut source = read_source(&mut self.from, from, nodes.iter())?;
         if self.options.back {
             source.directives.clear();
         }
