@@ -4,8 +4,8 @@ use super::site::{Site, in_parallel, short};
 use crate::common::inspection::printable;
 use crate::common::screen::Screen;
 use holdfast_client::ClientError;
-use holdfast_standby::Report;
 use holdfast_standby::plan::{Order, Refused, Side, Step, Wait};
+use holdfast_standby::{ProblemKind, Report};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,27 @@ pub struct Driver {
     pub to: Site,
     pub screen: Screen,
     pub timeout: Duration,
+}
+
+/// Measures for how long a plan has been held up.
+#[derive(Default)]
+struct Delay {
+    /// Since when there has been an obstacle without a break.
+    blocked: Option<Instant>,
+    /// When the data first did not fit or apply. The retries that follow look like progress.
+    failed: Option<Instant>,
+}
+
+impl Delay {
+    fn update(&mut self, now: Instant, is_blocked: bool, has_failed: bool) -> Option<Duration> {
+        self.blocked = is_blocked.then(|| self.blocked.unwrap_or(now));
+        let since = match has_failed {
+            true => Some(*self.failed.get_or_insert(now)),
+            false => None,
+        };
+        let blocked = self.blocked?;
+        Some(now - since.map_or(blocked, |it| it.min(blocked)))
+    }
 }
 
 impl Driver {
@@ -42,7 +63,7 @@ impl Driver {
         plan: impl Fn(&[Report], &[Report]) -> Result<Step, Refused>,
         mut before: impl FnMut(&mut Driver, &[Order]) -> Result<(), String>,
     ) -> Result<(), String> {
-        let (mut changed, mut blocked) = (Instant::now(), None);
+        let (mut changed, mut delay) = (Instant::now(), Delay::default());
         loop {
             let (orders, mut obstacle) = match self.refresh() {
                 Err(error) => (Vec::new(), Some(error)),
@@ -56,15 +77,15 @@ impl Driver {
             if !orders.is_empty() {
                 obstacle = self.send(&orders)?;
                 if obstacle.is_none() {
-                    (changed, blocked) = (Instant::now(), None);
+                    (changed, delay) = (Instant::now(), Delay::default());
                     continue;
                 }
             }
-            blocked = obstacle
-                .as_ref()
-                .map(|_| blocked.unwrap_or_else(Instant::now));
+            let has_failed = (self.reports().flat_map(|it| &it.problem))
+                .any(|it| matches!(it.kind, ProblemKind::Full | ProblemKind::Apply));
+            let held_up = delay.update(Instant::now(), obstacle.is_some(), has_failed);
             let text = printable(&obstacle.unwrap_or_else(|| Wait::Copy.to_string()));
-            if blocked.is_some_and(|it| it.elapsed() >= self.timeout) {
+            if held_up.is_some_and(|it| it >= self.timeout) {
                 return Err(text);
             }
             if changed.elapsed() >= QUIET_TIME {
@@ -115,5 +136,25 @@ impl Driver {
             }
         }
         Ok(temporary)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retry_of_a_failed_copy_does_not_restart_the_timeout() {
+        let start = Instant::now();
+        for (has_failed, expected) in [(true, 9), (false, 0)] {
+            let mut delay = Delay::default();
+            let mut at = |seconds, is_blocked| {
+                let now = start + Duration::from_secs(seconds);
+                let held_up = delay.update(now, is_blocked, is_blocked && has_failed);
+                held_up.map(|it| it.as_secs())
+            };
+            let seen = [at(0, true), at(1, true), at(5, false), at(9, true)];
+            assert_eq!(seen, [Some(0), Some(1), None, Some(expected)]);
+        }
     }
 }
