@@ -258,8 +258,11 @@ fn memory(view: &View<'_>, node: &NodeStatus, report: &NodeReport) -> Option<Pro
     {
         Some(used) => (Warning, used, "the machine's memory", "Add memory"),
         None if report.is_overfull_standby() => {
-            let text = format!("{} has more data than its maxmemory allows", node.name);
-            let remedy = "Raise maxmemory, or it will evict keys or refuse writes as the source.";
+            let text = format!(
+                "{} has more data than its maxmemory or host allows",
+                node.name
+            );
+            let remedy = "Raise that limit, or it will evict keys or refuse writes as the source.";
             return Some(Warning.problem("low_memory", text, remedy));
         }
         // A cache is meant to be full, so only what it cannot evict is a risk.

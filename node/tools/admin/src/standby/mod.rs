@@ -239,7 +239,8 @@ fn warn_of_memory(driver: &mut Driver) {
         .chain(driver.to.cluster.running());
     for node in nodes.filter(|it| it.reports(|it| it.is_overfull_standby())) {
         driver.screen.line(&format!(
-            "Warning: {} will evict keys or refuse writes, unless you first raise its maxmemory.",
+            "Warning: {} will evict keys or refuse writes, unless you first raise its maxmemory, \
+             on a host with room for that.",
             node.name
         ));
     }
