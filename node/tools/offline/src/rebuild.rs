@@ -110,7 +110,8 @@ fn has_majority_with_witnesses(found: &Survivor) -> bool {
     let witnesses = voters()
         .filter(|(_, it, _)| it.role == Role::Witness)
         .count();
-    found.ended.is_none()
+    found.role == Role::Data
+        && found.ended.is_none()
         && voters().any(|(id, ..)| *id == found.node)
         && witnesses > 0
         && (witnesses + 1) * 2 > voters().count()
@@ -259,6 +260,7 @@ mod tests {
             (&[Data, Data, Witness][..], true),
             (&[Data, Data, Data, Witness], false),
             (&[Data], false),
+            (&[Witness, Data, Data], false),
         ] {
             let member = |(role, id): (&Role, u8)| {
                 let member = holdfast_raft_log::Member {
@@ -269,6 +271,7 @@ mod tests {
                 (MemberId([id; 20]), member, true)
             };
             let found = Survivor {
+                role: roles[0],
                 members: roles.iter().zip(2..).map(member).collect(),
                 ..found()
             };
