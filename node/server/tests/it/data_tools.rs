@@ -465,6 +465,26 @@ fn migrate_does_not_copy_a_policy_that_would_make_a_replica_evict() {
 }
 
 #[test]
+fn migrate_does_not_copy_a_policy_that_its_last_check_rejects() {
+    let mut cluster = Cluster::steady();
+    let (old, mut source) = plain(&mut cluster, &["maxmemory-policy allkeys-lru"]);
+    source.ok("DEBUG POPULATE 10000 key 1000");
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
+    cluster.wait("the copy", |_| {
+        target.info("replication", "master_link_status").as_deref() == Some("up")
+    });
+    // This suffices for twice the data, but not for twice the usage with headroom.
+    let dataset = source
+        .info("memory", "used_memory_dataset")
+        .expect("a field");
+    let limit = dataset.parse::<u64>().expect("a number") * 2 + (16 << 20) + 500_000;
+    target.ok(&format!("CONFIG SET maxmemory {limit}"));
+    succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
+}
+
+#[test]
 fn migrate_notices_a_restart_of_the_source() {
     let mut cluster = Cluster::new();
     let (old, mut source) = plain(&mut cluster, &[]);

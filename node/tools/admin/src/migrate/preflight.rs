@@ -18,13 +18,16 @@ const HEADROOM_DIVISOR: u64 = 20;
 
 const LIST_ITEM: &str = "\n  - ";
 
+/// The memory that `to` needs to take over the clients.
+pub(super) fn bytes_to_switch(to: &Facts) -> u64 {
+    to.memory.used + to.memory.used / HEADROOM_DIVISOR
+}
+
 /// The memory that `to` needs, if `step` copies data or switches clients.
 fn needed_bytes(step: &Step, from: &Facts, to: &Facts) -> Option<u64> {
     match step {
         Step::Attach { .. } => Some(from.memory.dataset),
-        Step::Switch { .. } | Step::Join => {
-            Some(to.memory.used + to.memory.used / HEADROOM_DIVISOR)
-        }
+        Step::Switch { .. } | Step::Join => Some(bytes_to_switch(to)),
         Step::Wait(_) | Step::Moved { .. } | Step::Stop(_) => None,
     }
 }

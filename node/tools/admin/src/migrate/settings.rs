@@ -4,7 +4,7 @@
 
 use super::Move;
 use super::eviction::{check_room_to_grow, data_nodes};
-use super::preflight::all_obstacles;
+use super::preflight::{all_obstacles, bytes_to_switch};
 use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
 use crate::common::settings::{DEFAULT_USER, LIMITS, Settings, Transfer};
@@ -18,7 +18,7 @@ const SCORER: &str = "search-default-scorer";
 pub fn read_source<'a>(
     from: &mut Peer,
     facts: &Facts,
-    mut nodes: impl Iterator<Item = &'a Facts>,
+    mut nodes: impl Iterator<Item = &'a Facts> + Clone,
 ) -> Result<Settings, String> {
     let mut settings = Settings::read(from).map_err(|it| format!("{}: {it}", from.place))?;
     (settings.directives).retain(|name, _| !LIMITS.contains(&name.as_str()));
@@ -28,10 +28,12 @@ pub fn read_source<'a>(
         let scorer = scorer.map_err(|it| format!("{}: {it}", from.place))?;
         settings.add_directive(SCORER, scorer.unwrap_or_else(|| "BM25STD".into()));
     }
+    // A policy that passes here must also pass the check before the switch.
+    let needed = (nodes.clone().map(bytes_to_switch)).fold(facts.memory.dataset, u64::max);
     let would_evict = |node: &Facts| {
         let mut node = node.clone();
         node.memory.evicts = true;
-        check_room_to_grow(&node, &facts.place, facts.memory.dataset).is_err()
+        check_room_to_grow(&node, &facts.place, needed).is_err()
     };
     if nodes.any(would_evict) {
         settings.directives.remove("maxmemory-policy");
