@@ -485,6 +485,18 @@ fn migrate_does_not_copy_a_policy_that_its_last_check_rejects() {
 }
 
 #[test]
+fn migrate_does_not_count_replaced_data_against_a_policy() {
+    let mut cluster = Cluster::steady();
+    let (old, mut source) = plain(&mut cluster, &["maxmemory-policy allkeys-lru"]);
+    source.ok("SET a 1");
+    let (new, mut target) = plain(&mut cluster, &["maxmemory 30mb"]);
+    target.ok("DEBUG POPULATE 10000 key 1000");
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    let plan = migrate(from, to, &["--replace", "--dry-run"]);
+    succeeds(plan, &["To be copied: maxmemory-policy allkeys-lru"]);
+}
+
+#[test]
 fn migrate_notices_a_restart_of_the_source() {
     let mut cluster = Cluster::new();
     let (old, mut source) = plain(&mut cluster, &[]);

@@ -28,7 +28,7 @@ pub fn read_source<'a>(
         let scorer = scorer.map_err(|it| format!("{}: {it}", from.place))?;
         settings.add_directive(SCORER, scorer.unwrap_or_else(|| "BM25STD".into()));
     }
-    // A policy that passes here must also pass the check before the switch.
+    // Once the nodes have their copy, the check before the switch judges them by its size.
     let needed = (nodes.clone().map(bytes_to_switch)).fold(facts.memory.dataset, u64::max);
     let would_evict = |node: &Facts| {
         let mut node = node.clone();
@@ -92,7 +92,11 @@ impl Move {
         from: &Facts,
         to: &Facts,
     ) -> Result<(Settings, Transfer), String> {
-        let nodes = data_nodes(&mut self.to, to, from, &mut self.screen)?;
+        let mut nodes = data_nodes(&mut self.to, to, from, &mut self.screen)?;
+        if self.options.replace {
+            // Their data is about to be deleted.
+            nodes.iter_mut().for_each(|it| it.memory.used = 0);
+        }
         let mut source = read_source(&mut self.from, from, nodes.iter())?;
         if self.options.back {
             source.directives.clear();
