@@ -466,22 +466,42 @@ fn migrate_does_not_copy_a_policy_that_would_make_a_replica_evict() {
 
 #[test]
 fn migrate_does_not_copy_a_policy_that_its_last_check_rejects() {
+    for options in [&[][..], &["--replace"]] {
+        let mut cluster = Cluster::steady();
+        let (old, mut source) = plain(&mut cluster, &["maxmemory-policy allkeys-lru"]);
+        source.ok("DEBUG POPULATE 10000 key 1000");
+        let (new, mut target) = plain(&mut cluster, &[]);
+        let [from, to] = [old, new].map(|node| cluster.port(node));
+        target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
+        cluster.wait("the copy", |_| {
+            target.info("replication", "master_link_status").as_deref() == Some("up")
+        });
+        // This suffices for twice the data, but not for twice the usage with headroom.
+        let dataset = source
+            .info("memory", "used_memory_dataset")
+            .expect("a field");
+        let limit = dataset.parse::<u64>().expect("a number") * 2 + (16 << 20) + 500_000;
+        target.ok(&format!("CONFIG SET maxmemory {limit}"));
+        let expected = ["maxmemory-policy allkeys-lru", "going back loses nothing"];
+        succeeds(migrate(from, to, options), &expected);
+    }
+}
+
+#[test]
+fn every_switch_reports_the_users_that_keep_other_rules() {
     let mut cluster = Cluster::steady();
-    let (old, mut source) = plain(&mut cluster, &["maxmemory-policy allkeys-lru"]);
-    source.ok("DEBUG POPULATE 10000 key 1000");
+    let (old, mut source) = plain(&mut cluster, &[]);
+    source.ok("ACL SETUSER app on >secret ~* +get +del");
     let (new, mut target) = plain(&mut cluster, &[]);
     let [from, to] = [old, new].map(|node| cluster.port(node));
-    target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
-    cluster.wait("the copy", |_| {
-        target.info("replication", "master_link_status").as_deref() == Some("up")
-    });
-    // This suffices for twice the data, but not for twice the usage with headroom.
-    let dataset = source
-        .info("memory", "used_memory_dataset")
-        .expect("a field");
-    let limit = dataset.parse::<u64>().expect("a number") * 2 + (16 << 20) + 500_000;
-    target.ok(&format!("CONFIG SET maxmemory {limit}"));
-    succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
+    succeeds(migrate(from, to, &[]), &[]);
+    target.ok("ACL SETUSER app -del");
+    for options in [&["--back"][..], &[]] {
+        succeeds(
+            migrate(from, to, options),
+            &["keep other rules on the target: app"],
+        );
+    }
 }
 
 #[test]

@@ -19,8 +19,8 @@ pub(super) enum Choice {
 impl Move {
     /// Implements `--dry-run`: prints the next step without performing it.
     pub(super) fn print_dry_run(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
-        self.print_not_migrated(from, to)?;
         let mut step = self.next_step(from, to)?;
+        self.print_not_migrated(&step, from, to)?;
         let mut obstacles = Vec::from_iter(self.check_all(&step, from, to).err());
         if matches!(step, Step::Attach { .. } | Step::Wait(_)) {
             self.warn_of_sentinels();
@@ -66,10 +66,15 @@ impl Move {
         Ok(())
     }
 
-    pub(super) fn print_not_migrated(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
+    pub(super) fn print_not_migrated(
+        &mut self,
+        step: &Step,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<(), String> {
         let mut preflight = Preflight::ask(&mut self.from, &mut self.to)
             .map_err(|e| format!("checking what is not migrated: {e}"))?;
-        let (source, transfer) = self.plan_settings(from, to)?;
+        let (source, transfer) = self.plan_settings(step, from, to)?;
         preflight.expect(&source, &transfer.nodes[0]);
         let changes = transfer.changes();
         if !changes.is_empty() {

@@ -40,6 +40,8 @@ pub(super) struct State {
     may_detach: bool,
     // Whether writes that only `to` has executed may be replicated to `from`.
     may_spread: bool,
+    // Whether this run has printed what is not migrated in the current direction.
+    is_described: bool,
     tries: u32,
     attachments: u32,
     // Tracks how long the current wait has lasted.
@@ -60,6 +62,7 @@ impl State {
             may_lose: None,
             may_detach: false,
             may_spread: false,
+            is_described: false,
             tries: 0,
             attachments: 0,
             waiting: Stall::new(),
@@ -146,6 +149,13 @@ impl Move {
             self.check_sentinels(&step, to.has_quorum)?;
             self.preflight(&step, from, to)?;
         }
+        if matches!(step, Step::Switch { .. } | Step::Join) && !self.state.is_described {
+            self.state.is_described = true;
+            // A failure of this report must not prevent a rollback.
+            if let Err(reason) = self.print_not_migrated(&step, from, to) {
+                self.screen.line(&format!("Warning: {reason}."));
+            }
+        }
         match step {
             Step::Stop(obstacle) => self.on_stop(&obstacle, from, to),
             Step::Attach { loses } => self.on_attach(loses, from, to),
@@ -185,7 +195,8 @@ impl Move {
             .may_lose
             .is_none_or(|most| loses > most && !self.options.yes)
         {
-            self.print_not_migrated(from, to)?;
+            self.print_not_migrated(&Step::Attach { loses }, from, to)?;
+            self.state.is_described = true;
             self.warn_of_sentinels();
             self.state.may_lose = Some(loses);
             let question = format!("Delete {} of {}?", counted(loses, "key"), to.place);
@@ -197,7 +208,7 @@ impl Move {
                 to.place, from.place
             ));
         }
-        self.copy_settings(from, to, false)?;
+        self.copy_settings(&Step::Attach { loses }, from, to)?;
         self.attach(to.keys_total() > 0)?;
         self.scan = None;
         self.state.attachments += 1;
@@ -279,7 +290,7 @@ impl Move {
 
     fn try_switch(&mut self, step: &Step, from: &Facts, to: &Facts) -> Result<Flow, String> {
         self.preflight_nodes(step, from, to)?;
-        self.copy_settings(from, to, true)?;
+        self.copy_settings(step, from, to)?;
         let promotes = *step != Step::Join;
         let outcome = self.hand_over(promotes, to);
         let differs = outcome
@@ -386,7 +397,7 @@ impl Move {
             self.state.may_spread,
         ) = (true, false, false);
         (self.state.tries, self.state.attachments) = (0, 0);
-        self.copies_again = false;
+        (self.copies_again, self.state.is_described) = (false, false);
         self.state.copy = CopyWatch::new(self.options.timeout);
     }
 

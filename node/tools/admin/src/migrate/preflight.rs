@@ -18,16 +18,13 @@ const HEADROOM_DIVISOR: u64 = 20;
 
 const LIST_ITEM: &str = "\n  - ";
 
-/// The memory that `to` needs to take over the clients.
-pub(super) fn bytes_to_switch(to: &Facts) -> u64 {
-    to.memory.used + to.memory.used / HEADROOM_DIVISOR
-}
-
 /// The memory that `to` needs, if `step` copies data or switches clients.
-fn needed_bytes(step: &Step, from: &Facts, to: &Facts) -> Option<u64> {
+pub(super) fn needed_bytes(step: &Step, from: &Facts, to: &Facts) -> Option<u64> {
     match step {
         Step::Attach { .. } => Some(from.memory.dataset),
-        Step::Switch { .. } | Step::Join => Some(bytes_to_switch(to)),
+        Step::Switch { .. } | Step::Join => {
+            Some(to.memory.used + to.memory.used / HEADROOM_DIVISOR)
+        }
         Step::Wait(_) | Step::Moved { .. } | Step::Stop(_) => None,
     }
 }
@@ -74,7 +71,7 @@ impl Move {
         results.push(self.preflight(step, from, to));
         results.push(self.preflight_nodes(step, from, to));
         if needed_bytes(step, from, to).is_some() {
-            results.push(self.check_logins(from, to));
+            results.push(self.check_logins(step, from, to));
         }
         all_obstacles(results.into_iter().filter_map(Result::err))
     }

@@ -4,7 +4,8 @@
 
 use super::Move;
 use super::eviction::{check_room_to_grow, data_nodes};
-use super::preflight::{all_obstacles, bytes_to_switch};
+use super::preflight::{all_obstacles, needed_bytes};
+use super::step::Step;
 use crate::common::facts::{Facts, Software};
 use crate::common::peer::{Peer, PeerError};
 use crate::common::settings::{DEFAULT_USER, LIMITS, Settings, Transfer};
@@ -14,11 +15,13 @@ pub const OVERRIDE: &str = "Correct that, or pass --ignore-settings";
 const SCORER: &str = "search-default-scorer";
 
 /// Reads what to copy from the old server `from`. The [`LIMITS`] belong to its machines. Its
-/// eviction policy is left out if that would make one of the new `nodes` evict during the move.
+/// eviction policy is left out if that would make one of the new `nodes` evict during the move,
+/// judged by the source's data or by `copy_bytes`, whichever is more.
 pub fn read_source<'a>(
     from: &mut Peer,
     facts: &Facts,
-    mut nodes: impl Iterator<Item = &'a Facts> + Clone,
+    mut nodes: impl Iterator<Item = &'a Facts>,
+    copy_bytes: u64,
 ) -> Result<Settings, String> {
     let mut settings = Settings::read(from).map_err(|it| format!("{}: {it}", from.place))?;
     (settings.directives).retain(|name, _| !LIMITS.contains(&name.as_str()));
@@ -28,8 +31,7 @@ pub fn read_source<'a>(
         let scorer = scorer.map_err(|it| format!("{}: {it}", from.place))?;
         settings.add_directive(SCORER, scorer.unwrap_or_else(|| "BM25STD".into()));
     }
-    // Once the nodes have their copy, the check before the switch judges them by its size.
-    let needed = (nodes.clone().map(bytes_to_switch)).fold(facts.memory.dataset, u64::max);
+    let needed = facts.memory.dataset.max(copy_bytes);
     let would_evict = |node: &Facts| {
         let mut node = node.clone();
         node.memory.evicts = true;
@@ -89,15 +91,14 @@ impl Move {
     /// Returns the settings of `from`, and the changes for `to`. A rollback copies only users.
     pub(super) fn plan_settings(
         &mut self,
+        step: &Step,
         from: &Facts,
         to: &Facts,
     ) -> Result<(Settings, Transfer), String> {
-        let mut nodes = data_nodes(&mut self.to, to, from, &mut self.screen)?;
-        if self.options.replace {
-            // Their data is about to be deleted.
-            nodes.iter_mut().for_each(|it| it.memory.used = 0);
-        }
-        let mut source = read_source(&mut self.from, from, nodes.iter())?;
+        let nodes = data_nodes(&mut self.to, to, from, &mut self.screen)?;
+        // The policy is copied after the step's memory check, so it must pass the same one.
+        let needed = needed_bytes(step, from, to).unwrap_or(0);
+        let mut source = read_source(&mut self.from, from, nodes.iter(), needed)?;
         if self.options.back {
             source.directives.clear();
         }
@@ -106,8 +107,13 @@ impl Move {
     }
 
     /// Checks that the logins of `from` will work on `to` once the users are copied.
-    pub(super) fn check_logins(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
-        let (source, transfer) = self.plan_settings(from, to)?;
+    pub(super) fn check_logins(
+        &mut self,
+        step: &Step,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<(), String> {
+        let (source, transfer) = self.plan_settings(step, from, to)?;
         self.check_planned_logins(&source, &transfer)
     }
 
@@ -133,18 +139,18 @@ impl Move {
     /// none is copied that is deleted while the data is.
     pub(super) fn copy_settings(
         &mut self,
+        step: &Step,
         from: &Facts,
         to: &Facts,
-        is_switch: bool,
     ) -> Result<(), String> {
-        let (source, mut transfer) = self.plan_settings(from, to)?;
+        let (source, mut transfer) = self.plan_settings(step, from, to)?;
         self.check_planned_logins(&source, &transfer)?;
         let mut warnings = transfer.set_directives(|_, _| true);
         let skipped = transfer.skipped.iter();
         warnings.extend(skipped.map(|it| format!("users and settings on {it}")));
-        let obstacles = match is_switch {
-            true => copy_users(&mut transfer),
-            false => Vec::new(),
+        let obstacles = match step {
+            Step::Attach { .. } => Vec::new(),
+            _ => copy_users(&mut transfer),
         };
         if !transfer.applied.is_empty() {
             let list = transfer.applied.describe();

@@ -37,7 +37,8 @@ impl Preparation {
             .filter_map(|it| Some((&it.id, survey.facts(&it.id)?)))
         {
             let nodes = new.iter().filter_map(|id| survey.facts(id));
-            let settings = read_source(&mut survey.peer(id), facts, nodes)?;
+            let copy_bytes = nodes.clone().map(|it| it.memory.used).max().unwrap_or(0);
+            let settings = read_source(&mut survey.peer(id), facts, nodes, copy_bytes)?;
             source.extend(&settings);
             primaries.push(settings);
         }
