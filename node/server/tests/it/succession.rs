@@ -198,8 +198,10 @@ fn moves_in_and_back(program: PathBuf) {
     let load = start_load(&cluster, old);
     check(&cluster, "--yes", 0, "durable shards serve all slots");
     load.wait_for(50, TIME_LIMIT);
-    // The state that `--back` leaves if it is killed at the worst moment.
     let primary = cluster.primary_of(0);
+    cluster.client(primary).ok("ACL SETUSER late on >secret");
+    check(&cluster, "--back --dry-run", 0, "old nodes: user 'late'. ");
+    // The state that `--back` leaves if it is killed at the worst moment.
     cluster.client(primary).ok("CLUSTER DELSLOTSRANGE 0 8191");
     let barrier = || {
         let reply = cluster

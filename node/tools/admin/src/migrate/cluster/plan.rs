@@ -3,7 +3,7 @@
 use super::actions::describe;
 use super::checks::{check_pairs, check_shape, check_sides};
 use super::next::{Goal, Step, next_step, pair};
-use super::settings::Preparation;
+use super::settings::{Preparation, warning_of_users};
 use super::survey::Survey;
 use super::view::{Presence, View};
 use crate::common::screen::{Screen, counted};
@@ -162,6 +162,7 @@ impl Plan {
                         None => format!("copy {name} to an old node, and switch clients to it"),
                     });
                 }
+                self.notes.extend(warning_of_users(&self.survey, view));
             }
             Goal::RemoveOld => {
                 self.lines

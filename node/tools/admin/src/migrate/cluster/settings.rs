@@ -119,6 +119,28 @@ impl Preparation {
     }
 }
 
+/// Returns a warning if users of the new shards are missing or differ on the old nodes. A rollback
+/// does not copy them, and does not depend on this check.
+pub fn warning_of_users(survey: &Survey, view: &View) -> Option<String> {
+    let read = |id: &str| {
+        let settings = Settings::read_users(&mut survey.peer(id), Vec::new());
+        settings.ok().filter(|it| it.refusal.is_none())
+    };
+    let new =
+        (view.moved().filter(|it| !it.primary.is_empty())).find_map(|it| read(&it.primary))?;
+    let mut differing = Settings::default();
+    for old in view.answering().filter_map(|it| read(&it.id)) {
+        differing.extend(&new.without(&old));
+    }
+    (!differing.is_empty()).then(|| {
+        format!(
+            "Warning: users are not copied back. These are missing or differ on the old nodes: {}. \
+             Run ACL SETUSER on each of them.",
+            differing.describe()
+        )
+    })
+}
+
 /// Gives `replica` the tool's `login`, unless all `primaries` accept the credentials that it has.
 /// Returns whether they were changed.
 fn allow_replication(
