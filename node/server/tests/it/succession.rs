@@ -200,7 +200,9 @@ fn moves_in_and_back(program: PathBuf) {
     load.wait_for(50, TIME_LIMIT);
     let primary = cluster.primary_of(0);
     cluster.client(primary).ok("ACL SETUSER late on >secret");
-    check(&cluster, "--back --dry-run", 0, "old nodes: user 'late'. ");
+    cluster.client(old[1]).ok("ACL SETUSER revoked on >secret");
+    let warning = "old nodes: user 'late', user 'revoked'. ";
+    check(&cluster, "--back --dry-run", 0, warning);
     // The state that `--back` leaves if it is killed at the worst moment.
     cluster.client(primary).ok("CLUSTER DELSLOTSRANGE 0 8191");
     let barrier = || {
@@ -221,6 +223,20 @@ fn moves_in_and_back(program: PathBuf) {
     // Another program may listen on the port of a killed node.
     let mut router = Router::new(old.map(|node| cluster.port(node)).to_vec());
     load.finish().assert_nothing_lost(&mut router);
+}
+
+#[test]
+fn old_nodes_are_not_taken_for_a_silent_shard_after_a_rollback() {
+    let (mut cluster, _, new) = old_and_new(server_program());
+    check(&cluster, "--yes", 0, "durable shards serve all slots");
+    check(&cluster, "--back --yes", 0, "old nodes serve all slots");
+    let witness = NodeRef(new[1][1].0 + 1);
+    for node in [new[0][0], new[0][1], witness] {
+        cluster.kill(node);
+    }
+    check(&cluster, "--finish --dry-run", 1, "still serves slots");
+    let wait = "wait while old nodes serve all slots, but the shard of";
+    check(&cluster, "--back --dry-run", 0, wait);
 }
 
 #[test]

@@ -155,8 +155,10 @@ fn all_served(goal: Goal, view: &View) -> Stage {
         unserved.subtract(slots);
         claims += slots.len();
     }
-    // A failed shard without slots must not keep the others from moving back.
-    if goal != Goal::MoveBack || !unserved.is_empty() {
+    // A failed shard without slots must not keep the others from moving back, nor delay the refusal
+    // to remove old nodes that serve.
+    let is_premature = goal == Goal::RemoveOld && view.old_primaries().next().is_some();
+    if goal != Goal::MoveBack && !is_premature || !unserved.is_empty() {
         wait(unled)?;
     }
     if unserved.is_empty() {

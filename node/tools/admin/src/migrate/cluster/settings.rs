@@ -119,26 +119,31 @@ impl Preparation {
     }
 }
 
-/// Returns a warning if users of the new shards are missing or differ on the old nodes. A rollback
+/// Returns a warning unless the old nodes are known to have the users of the new shards. A rollback
 /// does not copy them, and does not depend on this check.
 pub fn warning_of_users(survey: &Survey, view: &View) -> Option<String> {
     let read = |id: &str| {
         let settings = Settings::read_users(&mut survey.peer(id), Vec::new());
         settings.ok().filter(|it| it.refusal.is_none())
     };
-    let new =
-        (view.moved().filter(|it| !it.primary.is_empty())).find_map(|it| read(&it.primary))?;
-    let mut differing = Settings::default();
-    for old in view.answering().filter_map(|it| read(&it.id)) {
-        differing.extend(&new.without(&old));
-    }
-    (!differing.is_empty()).then(|| {
-        format!(
-            "Warning: users are not copied back. These are missing or differ on the old nodes: {}. \
-             Run ACL SETUSER on each of them.",
-            differing.describe()
-        )
-    })
+    let shard = view.moved().find(|it| !it.primary.is_empty())?;
+    let differing = read(&shard.primary).and_then(|new| {
+        let mut differing = Settings::default();
+        for node in view.answering() {
+            let old = read(&node.id)?;
+            differing.extend(&new.without(&old));
+            differing.extend(&old.without(&new));
+        }
+        Some(differing)
+    });
+    let finding = match differing {
+        Some(it) if it.is_empty() => return None,
+        Some(it) => format!("These differ on the old nodes: {}", it.describe()),
+        None => "They could not be compared".into(),
+    };
+    Some(format!(
+        "Warning: users are not copied back. {finding}. Repeat your changes on each old node."
+    ))
 }
 
 /// Gives `replica` the tool's `login`, unless all `primaries` accept the credentials that it has.

@@ -279,12 +279,16 @@ impl Survey {
 
     fn new_shard(&self, name: &str, shard: &Shard, force: bool) -> NewShard {
         let cluster = &self.cluster;
+        // Old nodes keep the ID of a shard that has handed its slots back. If none of that shard's
+        // own nodes answers, they seem to be its members.
+        let is_new = |id: &&String| cluster.report(id).is_none_or(|it| it.me.is_durable);
+        let members = shard.data_members().map(|it| &it.id);
         let mut new = NewShard {
             name: name.into(),
-            data_nodes: shard.data_members().map(|it| it.id.clone()).collect(),
+            data_nodes: members.filter(is_new).cloned().collect(),
             ..NewShard::default()
         };
-        let primary = shard.primary.as_ref();
+        let primary = shard.primary.as_ref().filter(is_new);
         let Some((id, details)) = primary.and_then(|id| self.details.get_key_value(id)) else {
             return new;
         };
