@@ -240,6 +240,22 @@ fn old_nodes_are_not_taken_for_a_silent_shard_after_a_rollback() {
 }
 
 #[test]
+fn a_plan_to_finish_says_what_is_down() {
+    let (mut cluster, old, _) = old_and_new(server_program());
+    check(&cluster, "--yes", 0, "durable shards serve all slots");
+    check(&cluster, "--back --yes", 0, "old nodes serve all slots");
+    cluster.kill(old[1]);
+    check(&cluster, "--finish --dry-run", 1, "Nothing was changed");
+
+    let (mut cluster, _, new) = old_and_new(server_program());
+    check(&cluster, "--yes", 0, "durable shards serve all slots");
+    new[0].into_iter().for_each(|node| cluster.kill(node));
+    for goal in ["--finish", "--back"] {
+        check(&cluster, &format!("{goal} --dry-run"), 0, "1. wait while ");
+    }
+}
+
+#[test]
 fn a_plain_cluster_moves_in_and_back() {
     moves_in_and_back(server_program());
 }

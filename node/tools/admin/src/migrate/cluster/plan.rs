@@ -67,7 +67,19 @@ impl Plan {
             }
             // The checks need every primary.
             Next::Wait(reason) if goal == Goal::MoveIn && !is_paired(&view) => return Err(reason),
-            Next::Wait(reason) => format!("wait while {reason}"),
+            // Old nodes that serve are never removed, however the wait ends.
+            Next::Wait(reason)
+                if goal == Goal::RemoveOld && view.old_primaries().next().is_some() =>
+            {
+                return Err(reason);
+            }
+            Next::Wait(reason) => {
+                let line = format!("wait while {reason}");
+                if goal != Goal::MoveIn {
+                    plan.lines.push(line.clone());
+                }
+                line
+            }
             Next::Do(step @ Step::Reclaim { .. }) => {
                 let text = describe(&step, &plan.survey);
                 plan.lines.push(text + ", and continue from there");
