@@ -223,7 +223,12 @@ impl Class {
         }
         let added = whole_os_pages(new) & !page.resident;
         (page.listed, page.resident) = (new, page.resident | added);
+        let pages_before = self.resident_granules / GRANULES;
         self.resident_granules += added.count_ones() as usize;
+        // Trimmed pages become resident again without a request to the pool.
+        if self.resident_granules / GRANULES > pages_before {
+            pool::make_way(PAGE);
+        }
     }
 
     /// # Safety

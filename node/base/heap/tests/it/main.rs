@@ -276,6 +276,20 @@ fn free_memory_is_released_after_an_idle_period_or_to_make_way() {
 
 #[test]
 #[cfg_attr(asan, ignore = "shadow memory is resident too")]
+fn free_memory_makes_way_for_trimmed_pages_that_fill_again() {
+    let (_turn, mut slabs) = alone();
+    let pinned = survivors(1000, 100);
+    compact(&mut slabs, |_, _| {});
+    let kept = survivors(100_000 * (page_bytes() / 4096), 2);
+    let before = resident_bytes();
+    let blocks = Vec::from_iter((0..20_000).map(|n| vec![1u8; 500 + n % 500]));
+    let grown = resident_bytes().saturating_sub(before);
+    assert!(grown < 4 * MIB, "{grown}");
+    drop(std::hint::black_box((pinned, kept, blocks)));
+}
+
+#[test]
+#[cfg_attr(asan, ignore = "shadow memory is resident too")]
 fn large_blocks_take_their_size_and_return_the_os_pages_that_they_share() {
     let (_turn, mut slabs) = alone();
     for size in [22_000, 31_000, 40_000, 66_000] {
