@@ -4,8 +4,9 @@
 //! wait fails if the replica cannot load the RDB file, restarts the synchronization repeatedly, or
 //! makes no progress.
 
-use super::facts::{Facts, Link};
+use super::facts::{Facts, Link, Role};
 use holdfast_client::Info;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Default timeout for a wait without progress.
@@ -76,6 +77,35 @@ impl<T: PartialEq> Stall<T> {
                 Duration::ZERO
             }
         }
+    }
+}
+
+/// The furthest progress of full synchronizations, by the addresses of each server and its primary.
+/// Only a new record counts, so a copy that keeps starting over still times out.
+#[derive(Debug, Default)]
+pub struct CopyRecords(BTreeMap<(String, Option<String>), [u64; 3]>);
+
+impl CopyRecords {
+    /// Returns whether any of the servers has advanced.
+    pub fn observe<'a>(&mut self, servers: impl IntoIterator<Item = &'a Facts>) -> bool {
+        let mut has_advanced = false;
+        for facts in servers {
+            let primary = match &facts.role {
+                Role::Replica { primary, .. } => Some(primary.to_string()),
+                Role::Primary => None,
+            };
+            let counts = [
+                facts.progress.bytes_read * u64::from(facts.is_copying()),
+                facts.keys_total() * u64::from(facts.is_copying()),
+                facts.progress.keys_saved * u64::from(facts.keeps_waiting),
+            ];
+            let records = self.0.entry((facts.place.to_string(), primary));
+            for (record, count) in records.or_default().iter_mut().zip(counts) {
+                has_advanced |= count > *record;
+                *record = count.max(*record);
+            }
+        }
+        has_advanced
     }
 }
 
@@ -187,5 +217,26 @@ impl CopyWatch {
             "no progress for {} s while {activity}",
             self.timeout.as_secs()
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::command_line::parse_place;
+
+    #[test]
+    fn a_copy_that_starts_over_advances_only_beyond_its_record() {
+        let mut records = CopyRecords::default();
+        let seen = [(1, 5), (1, 9), (1, 2), (1, 9), (1, 10), (2, 3)];
+        let advanced = seen.map(|(primary, bytes)| {
+            let info = format!(
+                "redis_version:7.2.4\r\nrole:slave\r\nmaster_host:a\r\nmaster_port:{primary}\r\n\
+                 master_sync_in_progress:1\r\nmaster_sync_read_bytes:{bytes}\r\n"
+            );
+            let place = parse_place("b:1").unwrap();
+            records.observe([&Facts::read(place, &info.into(), None).unwrap()])
+        });
+        assert_eq!(advanced, [true, true, false, false, true, true]);
     }
 }

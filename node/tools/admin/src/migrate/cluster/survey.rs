@@ -192,13 +192,8 @@ impl Survey {
         self.details.get(id).map(|it| &it.facts)
     }
 
-    /// Returns a number that changes while any full synchronization makes progress.
-    pub fn copy_progress(&self) -> u64 {
-        let progress = |Details { facts, .. }: &Details| match facts.is_copying() {
-            true => facts.progress.bytes_read + facts.keys_total(),
-            false => facts.progress.keys_saved * u64::from(facts.keeps_waiting),
-        };
-        self.details.values().map(progress).sum()
+    pub fn all_facts(&self) -> impl Iterator<Item = &Facts> {
+        self.details.values().map(|it| &it.facts)
     }
 
     pub fn view(&self, shape: &Shape) -> View {
