@@ -351,9 +351,7 @@ impl Peer {
         for place in places {
             match self.data_node_facts(place.clone()) {
                 Ok(facts) => replicas.extend(facts),
-                Err(error) => screen.line(&format!(
-                    "Warning: the maxmemory settings of {place} were not checked: {error}."
-                )),
+                Err(error) => screen.line(&unchecked_memory(&place, &error)),
             }
         }
         Ok(replicas)
@@ -587,6 +585,11 @@ impl Peer {
         let info = self.info(&["INFO", "server"])?;
         Ok(info.get("starts_as_replica").map(str::to_owned))
     }
+}
+
+/// Returns the warning for a node whose memory limits are unknown, because it cannot be queried.
+pub fn unchecked_memory(place: &Place, error: &PeerError) -> String {
+    format!("Warning: the maxmemory settings of {place} were not checked: {error}.")
 }
 
 fn lossy(text: &[u8]) -> String {

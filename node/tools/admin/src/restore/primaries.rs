@@ -205,13 +205,14 @@ impl Primaries {
         Ok(())
     }
 
-    /// Returns the address of each surveyed replica, and that of its primary.
-    pub fn replicas(&self) -> Vec<[Place; 2]> {
-        let pairs = self.all.iter().flat_map(|primary| {
-            let pair = |replica: &Facts| [replica.place.clone(), primary.facts.place.clone()];
-            primary.replicas.iter().map(pair)
+    /// Returns the address of each primary that has surveyed replicas, and theirs.
+    pub fn replicas(&self) -> Vec<(Place, Vec<Place>)> {
+        let replicated = self.all.iter().filter(|it| !it.replicas.is_empty());
+        let places = replicated.map(|primary| {
+            let replicas = primary.replicas.iter().map(|it| it.place.clone());
+            (primary.facts.place.clone(), replicas.collect())
         });
-        pairs.collect()
+        places.collect()
     }
 
     /// Treats all surveyed nodes as if they had an eviction policy.

@@ -6,7 +6,7 @@
 use super::limits::{holds, meets, shortfall};
 use super::point::{Plan, Point};
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, Server};
+use crate::common::peer::{Peer, Server, unchecked_memory};
 use crate::common::screen::Screen;
 use crate::common::settings::{DEFAULT_USER, LIMITS, Settings, Transfer};
 use holdfast_archive::format_time;
@@ -142,18 +142,18 @@ impl SettingsRestore {
     }
 
     /// Applies the rest, and prints the outcome. Returns descriptions of what is missing.
-    /// `replicas` are paired with their primaries.
+    /// `replicas` are grouped by their primary.
     pub fn finish(
         mut self,
         is_dry_run: bool,
-        replicas: &[[Place; 2]],
+        replicas: &[(Place, Vec<Place>)],
         screen: &mut Screen,
     ) -> Vec<String> {
         let restored = match (self.applies, is_dry_run) {
             (false, _) => Settings::default(),
             (true, true) => self.transfer.changes(),
             (true, false) => {
-                self.apply_rest(replicas);
+                self.apply_rest(replicas, screen);
                 self.transfer.applied.clone()
             }
         };
@@ -178,20 +178,18 @@ impl SettingsRestore {
         failures
     }
 
-    fn apply_rest(&mut self, replicas: &[[Place; 2]]) {
+    fn apply_rest(&mut self, replicas: &[(Place, Vec<Place>)], screen: &mut Screen) {
         let primaries = primaries(&self.to.target, self.is_cluster).unwrap_or_default();
-        let info = |place: &Place| {
-            let mut peer = Peer::new(Server::at(place.clone(), &self.to.target));
-            peer.info(&["INFO"]).ok()
-        };
         // A replica's `maxmemory` applies after a failover.
-        let pair = |[replica, primary]: &[Place; 2]| Some((info(replica)?, info(primary)?));
-        let replicas = Vec::from_iter(replicas.iter().filter_map(pair));
+        let replicas = match self.transfer.changes().directives.contains_key("maxmemory") {
+            true => query_replicas(&self.to.target, replicas, screen),
+            false => Vec::new(),
+        };
         let is_met = |name: &str, value: &str| {
-            let mut replicas = replicas.iter().filter(|_| name == "maxmemory");
+            let mut shards = replicas.iter().filter(|_| name == "maxmemory");
             !primaries.is_empty()
                 && primaries.iter().all(|it| meets(it, name, value))
-                && replicas.all(|(replica, primary)| holds(replica, primary, value))
+                && shards.all(|(primary, all)| all.iter().all(|it| holds(it, primary, value)))
         };
         let transfer = &mut self.transfer;
         let failures =
@@ -261,6 +259,27 @@ impl SettingsRestore {
             ));
         }
     }
+}
+
+/// Returns the `INFO` of each primary and its replicas. Prints a warning for each node that cannot be
+/// queried.
+fn query_replicas(
+    login: &Target,
+    shards: &[(Place, Vec<Place>)],
+    screen: &mut Screen,
+) -> Vec<(Info, Vec<Info>)> {
+    let mut info = |place: &Place| {
+        let info = Peer::new(Server::at(place.clone(), login)).info(&["INFO"]);
+        info.inspect_err(|error| screen.line(&unchecked_memory(place, error)))
+            .ok()
+    };
+    let shard = |(primary, replicas): &(Place, Vec<Place>)| {
+        Some((
+            info(primary)?,
+            replicas.iter().filter_map(&mut info).collect(),
+        ))
+    };
+    shards.iter().filter_map(shard).collect()
 }
 
 /// Returns the `INFO` of all primaries, with their IDs in a cluster as further fields.
