@@ -54,6 +54,8 @@ pub struct MemoryUse {
     evicts_more: bool,
     /// Whether the replication backlog may take most of `maxmemory`, which has been logged.
     pub(crate) has_large_backlog: bool,
+    /// The last `maxmemory` that the host has kept a cache from reaching, which has been logged.
+    unreached_max: u64,
     notes: EvictionOverhead,
     buffers: buffers::Buffers,
     pub(crate) index_allowance: IndexAllowance,
@@ -135,6 +137,25 @@ impl MemoryUse {
                  data to other nodes",
                 used >> 20,
                 watch.limit >> 20
+            );
+        }
+        self.warn_of_unreached_max(core);
+    }
+
+    /// Warns once per value of `maxmemory` if a cache refuses writes before it evicts.
+    fn warn_of_unreached_max(&mut self, core: &Core) {
+        let (max, used) = (core.settings.memory_bytes_max, core.used_memory());
+        let is_cache = core.engine.config().eviction.rank.is_some();
+        let refuses = self.headroom.is_exhausted() && !core.may_be_copy();
+        let is_unreached = is_cache && refuses && used < max.min(self.cache_limit());
+        if is_unreached && std::mem::replace(&mut self.unreached_max, max) != max {
+            warn!(
+                "This cache refuses writes before it evicts keys: it uses {} MB, and overhead takes \
+                 the rest of the {} MB available to it. Set 'maxmemory' well below that usage, or \
+                 add memory. Unlike a container's limit, 'ulimit -d' and 'ulimit -v' also count \
+                 the gaps between values",
+                used >> 20,
+                self.watch.limit >> 20
             );
         }
     }

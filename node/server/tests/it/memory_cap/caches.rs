@@ -1,4 +1,4 @@
-//! Tools do not make a cache evict keys on a host that is too small for its `maxmemory`.
+//! Caches on a host that is too small for their `maxmemory`. Tools must not make them evict keys.
 
 use super::{CAP_BYTES, cap};
 use crate::backup::Archive;
@@ -72,4 +72,29 @@ fn a_restore_sets_no_maxmemory_that_a_replica_exceeds() {
         "{output}"
     );
     assert_eq!(words(&client.run("CONFIG GET maxmemory")), "maxmemory 0");
+}
+
+#[test]
+fn a_cache_warns_if_it_refuses_writes_before_it_evicts() {
+    const WARNING: &str = "This cache refuses writes before it evicts keys";
+    let mut cluster = Cluster::steady();
+    let node = start_capped(&mut cluster);
+    let mut client = cluster.client(node);
+    client.ok("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru");
+    // The later values do not fit into the gaps between these.
+    let small = "x".repeat(40_000);
+    (0..2400).for_each(|key| client.ok(&format!("SET {key} {small}")));
+    (0..2400)
+        .step_by(2)
+        .for_each(|key| _ = client.run(&format!("DEL {key}")));
+    assert!(!cluster.log(node).contains(WARNING));
+    let mut keys = 2400..;
+    cluster.wait("the warning", |cluster| {
+        for key in keys.by_ref().take(20) {
+            client.run(&format!("SETRANGE {key} 500000 x"));
+        }
+        cluster.log(node).contains(WARNING)
+    });
+    assert_eq!(client.info("stats", "evicted_keys").unwrap(), "0");
+    assert_eq!(cluster.log(node).matches(WARNING).count(), 1);
 }
