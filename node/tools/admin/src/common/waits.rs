@@ -80,12 +80,28 @@ impl<T: PartialEq> Stall<T> {
     }
 }
 
-/// The furthest progress of full synchronizations, by the addresses of each server and its primary.
-/// Only a new record counts, so a copy that keeps starting over still times out.
+/// Follows the full synchronizations of servers, by their addresses and those of their primaries.
+/// Only the first attempts count as progress, so a copy that keeps starting over still times out.
 #[derive(Debug, Default)]
-pub struct CopyRecords(BTreeMap<(String, Option<String>), [u64; 3]>);
+pub struct CopyProgress(BTreeMap<(String, Option<String>), [Counter; 3]>);
 
-impl CopyRecords {
+#[derive(Debug, Default)]
+struct Counter {
+    last: u64,
+    resets: u64,
+}
+
+impl Counter {
+    /// Returns whether `count` is progress.
+    fn observe(&mut self, count: u64) -> bool {
+        let last = std::mem::replace(&mut self.last, count);
+        self.resets += u64::from(count < last);
+        // An attempt resets a counter up to twice: before the RDB file is loaded, and at its end.
+        count != last && self.resets < 2 * COPIES_MAX
+    }
+}
+
+impl CopyProgress {
     /// Returns whether any of the servers has advanced.
     pub fn observe<'a>(&mut self, servers: impl IntoIterator<Item = &'a Facts>) -> bool {
         let mut has_advanced = false;
@@ -99,10 +115,9 @@ impl CopyRecords {
                 facts.keys_total() * u64::from(facts.is_copying()),
                 facts.progress.keys_saved * u64::from(facts.keeps_waiting),
             ];
-            let records = self.0.entry((facts.place.to_string(), primary));
-            for (record, count) in records.or_default().iter_mut().zip(counts) {
-                has_advanced |= count > *record;
-                *record = count.max(*record);
+            let counters = self.0.entry((facts.place.to_string(), primary));
+            for (counter, count) in counters.or_default().iter_mut().zip(counts) {
+                has_advanced |= counter.observe(count);
             }
         }
         has_advanced
@@ -226,17 +241,23 @@ mod tests {
     use crate::common::command_line::parse_place;
 
     #[test]
-    fn a_copy_that_starts_over_advances_only_beyond_its_record() {
-        let mut records = CopyRecords::default();
-        let seen = [(1, 5), (1, 9), (1, 2), (1, 9), (1, 10), (2, 3)];
-        let advanced = seen.map(|(primary, bytes)| {
+    fn only_the_first_attempts_at_a_copy_are_progress() {
+        let mut progress = CopyProgress::default();
+        let mut observe = |primary: u16, field: &str, bytes: u64| {
             let info = format!(
                 "redis_version:7.2.4\r\nrole:slave\r\nmaster_host:a\r\nmaster_port:{primary}\r\n\
-                 master_sync_in_progress:1\r\nmaster_sync_read_bytes:{bytes}\r\n"
+                 master_sync_in_progress:1\r\n{field}:{bytes}\r\n"
             );
             let place = parse_place("b:1").unwrap();
-            records.observe([&Facts::read(place, &info.into(), None).unwrap()])
-        });
-        assert_eq!(advanced, [true, true, false, false, true, true]);
+            progress.observe([&Facts::read(place, &info.into(), None).unwrap()])
+        };
+        for attempt in 1..=COPIES_MAX + 1 {
+            for field in ["master_sync_read_bytes", "loading_loaded_bytes"] {
+                let advanced = [1, 9, 9].map(|bytes| observe(1, field, bytes));
+                let counts = attempt <= COPIES_MAX;
+                assert_eq!(advanced, [counts, counts, false], "{attempt} {field}");
+            }
+        }
+        assert!(observe(2, "master_sync_read_bytes", 1), "another primary");
     }
 }

@@ -9,7 +9,7 @@ use crate::common::driver::{Driver, POLL_INTERVAL, RETRY_DELAY};
 use crate::common::lease::Lease;
 use crate::common::reconciler::Reconciler;
 use crate::common::screen::Signals;
-use crate::common::waits::{CopyError, CopyRecords, CopyWatch, Stall};
+use crate::common::waits::{CopyError, CopyProgress, CopyWatch, Stall};
 use crate::migrate::options::Options;
 use holdfast_planner::{self as planner, Next};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ pub fn run(
     };
     let mut reach_goal = || {
         form(plan, surveyor, lease, options)?;
-        let (mut outcome, mut records, mut total) = (Stall::new(), CopyRecords::default(), 1);
+        let (mut outcome, mut progress, mut total) = (Stall::new(), CopyProgress::default(), 1);
         migration.driver.screen.bar(0, "observing the cluster");
         loop {
             let survey = &surveyor.survey();
@@ -61,9 +61,10 @@ pub fn run(
                 Next::Do(step) => migration.attempt(step, age, &actions)?,
                 Next::Wait(reason) | Next::Refuse(reason) => reason,
             };
-            // A watched copy has limits of its own.
-            let is_watching = goal == Goal::MoveIn && migration.watch_copies(&actions)?;
-            if records.observe(survey.all_facts()) || is_watching {
+            if goal == Goal::MoveIn {
+                migration.watch_copies(&actions)?;
+            }
+            if progress.observe(survey.all_facts()) {
                 migration.driver.advance();
             }
             let left = work_left(goal, view);
@@ -162,20 +163,17 @@ impl Migration {
         }
     }
 
-    /// Returns whether a shard is copying its old primary, and fails if one cannot.
-    fn watch_copies(&mut self, actions: &Actions<'_>) -> Result<bool, String> {
-        let (survey, mut is_watching) = (actions.survey, false);
+    /// Fails if a shard cannot copy its old primary.
+    fn watch_copies(&mut self, actions: &Actions<'_>) -> Result<(), String> {
+        let (mut before, survey) = (std::mem::take(&mut self.copies), actions.survey);
         for (shard, old) in actions.view.pairs() {
+            let is_copying = shard.upstream.as_ref() == Some(&old.id) && !shard.is_linked;
             let facts = survey.facts(&old.id).zip(survey.facts(&shard.primary));
-            // The watch outlasts a node's silence, which may be a crash that the copy causes.
-            let Some((primary, replica)) = facts else {
+            let Some((primary, replica)) = facts.filter(|_| is_copying) else {
                 continue;
             };
             let key = (shard.primary.clone(), old.id.clone());
-            let watch = self.copies.remove(&key);
-            if shard.upstream.as_ref() != Some(&old.id) || shard.is_linked {
-                continue;
-            }
+            let watch = before.remove(&key);
             let mut watch = watch.unwrap_or_else(|| CopyWatch::new(self.driver.timeout));
             if let Err(error) = watch.check(primary, replica, Instant::now()) {
                 if matches!(error, CopyError::Futile(_)) {
@@ -185,9 +183,8 @@ impl Migration {
                 return Err(error.to_string());
             }
             self.copies.insert(key, watch);
-            is_watching = true;
         }
-        Ok(is_watching)
+        Ok(())
     }
 }
 
