@@ -94,6 +94,15 @@ pub fn next_step(goal: Goal, view: &View) -> Next {
     stages().break_value().unwrap_or(Next::Done)
 }
 
+/// Returns whether the goal is to remove nodes that still serve slots.
+pub fn is_premature(goal: Goal, view: &View) -> bool {
+    match goal {
+        Goal::RemoveOld => view.old_primaries().next().is_some(),
+        Goal::RemoveNew => view.moved().next().is_some(),
+        Goal::MoveIn | Goal::MoveBack => false,
+    }
+}
+
 fn bar(node: &OldNode, is_barred: bool) -> Step {
     Step::Bar {
         old: node.id.clone(),
@@ -156,9 +165,8 @@ fn all_served(goal: Goal, view: &View) -> Stage {
         claims += slots.len();
     }
     // A failed shard without slots must not keep the others from moving back, nor delay the refusal
-    // to remove old nodes that serve.
-    let is_premature = goal == Goal::RemoveOld && view.old_primaries().next().is_some();
-    if goal != Goal::MoveBack && !is_premature || !unserved.is_empty() {
+    // to remove nodes that serve.
+    if goal != Goal::MoveBack && !is_premature(goal, view) || !unserved.is_empty() {
         wait(unled)?;
     }
     if unserved.is_empty() {

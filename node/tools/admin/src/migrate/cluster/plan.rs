@@ -2,7 +2,7 @@
 
 use super::actions::describe;
 use super::checks::{check_pairs, check_shape, check_sides};
-use super::next::{Goal, Step, next_step, pair};
+use super::next::{Goal, Step, is_premature, next_step, pair};
 use super::settings::{Preparation, warning_of_users};
 use super::survey::Survey;
 use super::view::{Presence, View};
@@ -67,12 +67,8 @@ impl Plan {
             }
             // The checks need every primary.
             Next::Wait(reason) if goal == Goal::MoveIn && !is_paired(&view) => return Err(reason),
-            // Old nodes that serve are never removed, however the wait ends.
-            Next::Wait(reason)
-                if goal == Goal::RemoveOld && view.old_primaries().next().is_some() =>
-            {
-                return Err(reason);
-            }
+            // Nodes that serve are never removed, however the wait ends.
+            Next::Wait(reason) if is_premature(goal, &view) => return Err(reason),
             Next::Wait(reason) => {
                 let line = format!("wait while {reason}");
                 if goal != Goal::MoveIn {

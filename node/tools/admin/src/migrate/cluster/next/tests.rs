@@ -169,6 +169,15 @@ fn unowned_slots_are_not_given_to_a_new_shard() {
 }
 
 #[test]
+fn a_shard_without_a_primary_does_not_delay_the_refusal_to_remove_nodes_that_serve() {
+    let mut view = moved();
+    hand_back(&mut view, 0);
+    view.new[0].primary.clear();
+    check(RemoveOld, &view, "Refuse(p0 still serves");
+    check(RemoveNew, &view, "Refuse(the shard of a1 still serves");
+}
+
+#[test]
 fn nodes_are_emptied_only_when_the_other_side_has_everything() {
     let mut view = moved();
     check(RemoveOld, &view, "Reset(p0)");
