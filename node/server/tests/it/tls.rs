@@ -38,6 +38,26 @@ fn one_node_to_be_started(authority: &Authority, more: &[&str]) -> (Cluster, Nod
     (cluster, node)
 }
 
+#[test]
+fn a_migration_from_a_server_without_tls_turns_tls_replication_on_again() {
+    let authority = Authority::new();
+    let tls = ["tls-cluster yes", "tls-replication yes"];
+    let (mut cluster, new) = one_node(&authority, &tls);
+    let old = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(old);
+    cluster.client(old).ok("SET a 1");
+    let [from, to] = [old, new].map(|node| cluster.port(node).to_string());
+    let mut migrate = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    migrate.args(["migrate", "--from", &from, "--to", &to, "--yes"]);
+    let output = migrate.output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "{text}");
+    let note = format!("{to} now has 'tls-replication no'");
+    assert!(text.contains(&note), "{text}");
+    let reply = cluster.client(new).run("CONFIG GET tls-replication");
+    assert_eq!(crate::harness::client::words(&reply), "tls-replication yes");
+}
+
 /// A node must stay idle when it has several bind addresses, each with its own TLS listener.
 #[test]
 fn a_node_with_tls_at_several_addresses_is_idle() {

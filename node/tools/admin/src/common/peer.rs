@@ -439,33 +439,48 @@ impl Peer {
     }
 
     /// Configures this server (credentials, TLS and replica settings) so that it can replicate
-    /// `primary`.
+    /// `primary`. Reports a change of `tls-replication`.
     ///
     /// # Errors
     /// Any [`PeerError`]. Some directives may already have been changed.
-    pub fn prepare_to_follow(&mut self, primary: &Peer) -> Result<(), PeerError> {
-        self.prepare_all_for(&primary.target)
+    pub fn prepare_to_follow(
+        &mut self,
+        primary: &Peer,
+        screen: &mut Screen,
+    ) -> Result<(), PeerError> {
+        self.prepare_all_for(&primary.target, primary.target.tls.is_some(), screen)
     }
 
     /// Configures the server and, if it is durable, its other nodes, since any of them may become
     /// leader and take over the replication.
-    fn prepare_all_for(&mut self, primary: &Target) -> Result<(), PeerError> {
+    fn prepare_all_for(
+        &mut self,
+        primary: &Target,
+        uses_tls: bool,
+        screen: &mut Screen,
+    ) -> Result<(), PeerError> {
         let accepted = primary.with_accepted_password();
         let primary = &accepted.map_err(|error| PeerError::Silent(error.to_string()))?;
-        self.prepare_for(primary)?;
+        self.prepare_for(primary, uses_tls, screen)?;
         if !self.has_quorum {
             return Ok(());
         }
         let replicas = Vec::from_iter(self.info(&["INFO", "replication"])?.replicas());
         for place in self.with_tls_ports(replicas)? {
             // Best effort: an unreachable node will not become leader soon.
-            let _ = Peer::new(Server::at(place, &self.target)).prepare_for(primary);
+            let _ =
+                Peer::new(Server::at(place, &self.target)).prepare_for(primary, uses_tls, screen);
         }
         Ok(())
     }
 
     /// Configures one node.
-    fn prepare_for(&mut self, primary: &Target) -> Result<(), PeerError> {
+    fn prepare_for(
+        &mut self,
+        primary: &Target,
+        uses_tls: bool,
+        screen: &mut Screen,
+    ) -> Result<(), PeerError> {
         let shown = [&primary.user, &primary.password];
         let [user, password] = shown.map(|word| word.as_deref().unwrap_or_default());
         // Use `masterauth` and `masteruser`, because all Redis and Valkey versions accept these
@@ -476,11 +491,15 @@ impl Peer {
             self.set("masteruser", user)?;
             self.set("masterauth", password)?;
         }
-        let wanted = if primary.tls.is_some() { "yes" } else { "no" };
+        let wanted = if uses_tls { "yes" } else { "no" };
         // Servers built without TLS lack this directive.
         let now = self.directive("tls-replication")?;
         if now.as_deref().unwrap_or("no") != wanted {
             self.set("tls-replication", wanted)?;
+            screen.line(&format!(
+                "Note: {} now has 'tls-replication {wanted}'.",
+                self.place
+            ));
         }
         // Clients that are still connected must not write to the server once it is a replica.
         if self.directive("replica-read-only")?.as_deref() == Some("no") {
@@ -556,10 +575,12 @@ impl Peer {
     ///
     /// Also sets the server's replication credentials to the login that this tool uses for it.
     /// After a later failover, the server may need them to replicate from one of its current
-    /// replicas.
-    pub fn keep_leading(&mut self) -> Result<bool, PeerError> {
+    /// replicas. It replicates with TLS if this tool or its cluster port uses TLS.
+    pub fn keep_leading(&mut self, screen: &mut Screen) -> Result<bool, PeerError> {
         let own = self.target.clone();
-        self.prepare_all_for(&own)?;
+        let uses_tls =
+            own.tls.is_some() || self.directive("tls-cluster")?.as_deref() == Some("yes");
+        self.prepare_all_for(&own, uses_tls, screen)?;
         self.forget_primary()
     }
 

@@ -407,7 +407,7 @@ impl Move {
     /// necessary. Otherwise nothing is flushed, so a durable `to` refuses if it has received keys
     /// since it was last checked.
     fn attach(&mut self, has_keys: bool) -> Result<(), String> {
-        let mut prepared = self.to.prepare_to_follow(&self.from);
+        let mut prepared = self.to.prepare_to_follow(&self.from, &mut self.screen);
         if std::mem::take(&mut self.copies_again) {
             // Promotion changes the replication ID, which forces a full sync.
             prepared = prepared.and_then(|()| self.to.abandon_copy());

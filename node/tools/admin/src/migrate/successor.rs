@@ -68,7 +68,8 @@ impl Move {
             "{primary} is not the primary of the durable server any more. {} follows {} from now on.",
             old.place, new.place
         ));
-        old.prepare_to_follow(new).map_err(failed)?;
+        old.prepare_to_follow(new, &mut self.screen)
+            .map_err(failed)?;
         let leader = new.place.clone();
         old.follow(&leader).map_err(failed)?;
         old.facts_within(TIME_LIMIT).map(|_| true).map_err(failed)

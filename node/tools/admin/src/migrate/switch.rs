@@ -77,7 +77,7 @@ impl Move {
     fn hand_over_alone(&mut self, promotes: bool, is_free: bool) -> Result<(), String> {
         // Before pausing writes, check that this user may run the commands that make `from` a
         // replica. `REPLICAOF NO ONE` is a safe probe, because it does nothing on a primary.
-        let prepared = self.from.prepare_to_follow(&self.to);
+        let prepared = self.from.prepare_to_follow(&self.to, &mut self.screen);
         let prepared = prepared.and_then(|()| self.from.lead());
         prepared.map_err(|e| format!("{} cannot be made a replica: {e}", self.from.place))?;
         let note = way_back::match_formats(&mut self.from, &mut self.to);
@@ -280,7 +280,7 @@ impl Move {
     /// Persists `to`'s role as primary. If its configuration still named `from` as its primary, a
     /// restart would leave clients without a primary, or with stale data once `from` is detached.
     pub(super) fn note_role(&mut self) {
-        let text = match self.to.keep_leading() {
+        let text = match self.to.keep_leading(&mut self.screen) {
             Ok(true) => return,
             Ok(false) => format!(
                 "{} was started with 'replicaof' on its command line. Remove that option, or the \
