@@ -51,7 +51,7 @@ const COMMAND_BACKLOG_BYTES_MAX: u64 = 8 << 20;
 /// A link queues this many bytes of replies however short memory is.
 const REPLY_BACKLOG_BYTES_MIN: u64 = 512 << 10;
 
-/// Minimum delay before redialling a link that was lost or failed to connect.
+/// Minimum delay before redialling a link that was closed, lost or failed to connect.
 const REDIAL_MS: u64 = 50;
 /// Delay before redialling a node that refused the link.
 const REFUSED_MS: u64 = 1000;
@@ -511,7 +511,15 @@ impl Forwarding {
             return false;
         };
         match to {
-            Some(_) => self.hang_up(uplink.link),
+            Some(node) => {
+                self.hang_up(uplink.link);
+                // While the routing table and the log disagree, a command can need this node again.
+                let barred = Barred {
+                    until_ms: redial_at_ms(false, core.now.mono_ms()),
+                    has_refused: false,
+                };
+                self.barred.insert(node, barred);
+            }
             None => OWN_ENDS.iter().for_each(|end| self.ports.remove(end)),
         }
         self.note_interest(core);

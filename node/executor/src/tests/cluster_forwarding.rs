@@ -88,6 +88,22 @@ fn a_client_of_one_node_reaches_all_keys() {
 }
 
 #[test]
+fn an_outdated_primary_does_not_dial_its_successor_in_every_turn() {
+    let mut cluster = cluster();
+    // The first node still leads, but the owner of `k` is a member of its own shard.
+    show(&mut cluster, 2, |routing| {
+        if routing.me == name(0) {
+            routing.shard = [0, 1].map(name).into_iter().collect();
+        }
+    });
+    let (client, before) = (cluster.connect(0), cluster.nodes[1].dialled);
+    cluster.send(client, "GET k\n");
+    cluster.wait(200);
+    let dialled = cluster.nodes[1].dialled - before;
+    assert!((1..=6).contains(&dialled), "{dialled}");
+}
+
+#[test]
 fn a_transaction_is_about_one_slot() {
     let mut cluster = cluster();
     let client = cluster.connect(0);

@@ -939,6 +939,8 @@ fn a_partly_relayed_reply_is_continued_if_it_has_not_changed() {
         let len = 2 << 20;
         for (node, first) in [(2, first), (0, "a")] {
             server.elect(node);
+            // A link to a former primary is not opened again at once.
+            server.wait(100);
             let direct = server.connect(node);
             server.ask(
                 direct,

@@ -310,6 +310,8 @@ fn a_function_that_is_read_only_at_the_forwarder_is_not_repeated() {
     server.ask(a, load);
     assert_eq!(server.ask(a, "FCALL f 0\n"), ":7\n");
     server.elect(0);
+    // A link to a former primary is not opened again at once.
+    server.wait(100);
     server.commits = false;
     server.ask(a, "CLIENT DURABILITY quorum\n");
     assert_eq!(server.ask(a, "INCR n\nFCALL f 0\n"), "");
