@@ -2,9 +2,11 @@
 
 use super::directory;
 use crate::disk::SimDisk;
+use crate::plan::Subject;
 use crate::sim::steps;
 use crate::sim::world::World;
 use holdfast_executor::executor::Executor;
+use holdfast_feed::PIN_MS;
 use holdfast_store::attachment_of;
 use madsim::time::sleep;
 use std::time::Duration;
@@ -14,7 +16,9 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// Waits until each running data node has passed the audit.
 pub async fn until_clean(world: &World) -> Result<(), String> {
-    let deadline = world.now_us() + LIMIT_US;
+    // A standby that crashes during its copy leaves the source's snapshot pinned.
+    let pin_us = u64::from(world.plan.subject == Subject::Standby) * PIN_MS * 1000;
+    let deadline = world.now_us() + LIMIT_US + pin_us;
     for machine in world.plan.data_machines().filter(|it| world.is_up(*it)) {
         let on = world.machine(machine);
         let (disk, has_readers) = (on.disk.clone(), world.plan.reads_log());
