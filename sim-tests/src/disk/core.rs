@@ -91,6 +91,8 @@ enum Change {
 
 #[derive(Default)]
 struct Content {
+    /// Whether the last write precedes a power failure.
+    predates_crash: bool,
     current: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Change>,
@@ -306,6 +308,7 @@ impl DiskCore {
         self.stats.written_bytes += fits as u64;
         let content = self.content_mut(inode)?;
         if fits > 0 {
+            content.predates_crash = false;
             apply(&mut content.current, offset, &data[..fits]);
             content.pending.push(Change::Write {
                 offset,
@@ -449,6 +452,12 @@ impl DiskCore {
         self.fuse = Some(n);
     }
 
+    /// Returns whether the file has not been written since a power failure.
+    pub fn predates_crash(&self, path: &Path) -> bool {
+        let content = self.names.get(path).and_then(|it| self.contents.get(it));
+        content.is_some_and(|it| it.predates_crash)
+    }
+
     /// Cancels an armed crash.
     pub fn disarm(&mut self) {
         self.fuse = None;
@@ -545,6 +554,7 @@ impl DiskCore {
             self.drop_pending(inode, &mut report);
             if let Some(c) = self.contents.get_mut(&inode) {
                 c.current.clone_from(&c.durable);
+                c.predates_crash = true;
             }
         }
         let dirs: Vec<PathBuf> = self.dirs.keys().cloned().collect();

@@ -82,11 +82,13 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
         true => rng.range(last.saturating_sub(TAIL_BYTES), last),
         false => rng.range(0, last),
     };
+    // Until a node has opened its log after a power failure, zeros at its end look like a torn write.
+    let is_unconfirmed = disk.predates_crash(&path.with_file_name("synced"));
     let mut damaged = intact.clone();
     if rot.deletes && (kind != Target::SmallFile || EXPENDABLE.iter().any(|it| path.ends_with(it)))
     {
         disk.remove(path).ok()?;
-    } else if rot.zeroes_sector {
+    } else if rot.zeroes_sector && !is_unconfirmed {
         let mut sectors = damaged.chunks_mut(SECTOR as usize);
         sectors.nth((offset / SECTOR) as usize)?.fill(0);
     } else {
