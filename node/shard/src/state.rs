@@ -33,7 +33,7 @@ use std::fmt;
 /// ([`Origin::encode`](super::origin::Origin::encode)).
 const AUX_ORIGIN: &str = "holdfast-origin";
 /// The auxiliary field with the table of receipts, in hexadecimal.
-const AUX_RECEIPTS: &str = "holdfast-receipts";
+pub const AUX_RECEIPTS: &str = "holdfast-receipts";
 /// The auxiliary field with the [`History`], in hexadecimal.
 const AUX_HISTORY: &str = "holdfast-history";
 

@@ -3,7 +3,7 @@
 use super::damage::Damage;
 use super::patch::PatchExports;
 use super::replay_cost::{ReplayCost, load_time};
-use crate::account::Buffer;
+use crate::account::{Buffer, Charge};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
@@ -103,6 +103,8 @@ struct Settled {
     slots: Vec<u8>,
     level: Level,
     state: ShardState,
+    /// Covers the receipts in `state`.
+    _charge: Charge,
 }
 
 /// The result of a snapshot step.
@@ -310,6 +312,7 @@ impl Snapshots {
                 slots: replica.slots().encode(),
                 level: replica.level(),
                 state: replica.state().clone(),
+                _charge: (core.budget.buffers).charge(replica.state().receipts.memory_bytes()),
             });
         }
     }

@@ -279,6 +279,41 @@ fn logs_and_links_are_not_data() {
 }
 
 #[test]
+fn copies_of_the_receipts_for_a_snapshot_and_its_readers_are_not_data() {
+    let mut cluster = Cluster::steady().common("durability-timeout 600000");
+    cluster.add_durable_server();
+    let node = cluster.primary();
+    let mut cache = Cache::new(cluster, node);
+    // A paused forwarder acknowledges no reply, so the receipts stay.
+    let forwarder = cache.other_node();
+    cache.admin.ok("CLIENT PAUSE 600000 WRITE");
+    (0..16).for_each(|_| cache.hold_at(forwarder, &"GETEX page EX 99999\n".repeat(40)));
+    let Cache { cluster, admin, .. } = &mut cache;
+    cluster.wait("the commands", |_| {
+        admin.info("clients", "blocked_clients").as_deref() == Some("16")
+    });
+    cluster.pause(forwarder, true);
+    admin.ok("CLIENT UNPAUSE");
+    cluster.wait("the receipts", |_| {
+        admin.ask("INFO commandstats").contains("getex:calls=640,")
+    });
+    admin.ok("SET last 1");
+
+    let limit = Cache::memory(admin).1 + 3 * GAP_BYTES_MAX;
+    admin.ok(&format!("CONFIG SET maxmemory {limit}"));
+    let mut reader = cluster.client(node);
+    let since = Which::Since(info(&mut reader).last.index);
+    std::thread::scope(|scope| {
+        let pins = scope.spawn(|| (0..3).for_each(|_| _ = pin(&mut reader, since)));
+        // Each command evicts if the copies count as data.
+        while !pins.is_finished() {
+            admin.ask("PING");
+        }
+    });
+    assert_eq!(admin.info("stats", "evicted_keys").as_deref(), Some("0"));
+}
+
+#[test]
 fn exports_of_cold_values_are_not_data() {
     let (mut cluster, _) = lone_server();
     let node = cluster.primary();

@@ -39,7 +39,7 @@ fn failed(error: impl Display) -> FeedError {
 }
 
 /// References do not count towards a reader pool: once they filled it, no fetch could release them.
-async fn new_charge(feed: &Feed) -> Result<Charge> {
+pub(super) async fn new_charge(feed: &Feed) -> Result<Charge> {
     let charge = feed.shard.executor.read(Executor::export_charge).await;
     charge.map_err(|_| failed("the node is stopping"))
 }

@@ -1,9 +1,9 @@
 //! Serves snapshot files, so that a slow reader costs no memory.
 
-use super::flat::Flat;
+use super::flat::{Flat, new_charge};
 use super::positions::STEP_BYTES;
 use super::recovery::has_damage;
-use super::{Feed, POLL, Result, WAIT, try_again, unreadable};
+use super::{Feed, POLL, Result, WAIT, check_room, try_again, unreadable};
 use crate::blocking::run_blocking;
 use holdfast_feed::{FETCH_BYTES, FeedError, Snapshot, Which};
 use holdfast_ids::SlotRanges;
@@ -15,13 +15,15 @@ use holdfast_shard::fields::{
     ranges_from_text,
 };
 use holdfast_shard::replica::Replica;
-use holdfast_shard::state::ShardState;
+use holdfast_shard::state::{AUX_RECEIPTS, ShardState};
 use holdfast_slot_migration::ShardSlots;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 /// How much of a file's end is searched for its trailer, in successive attempts.
 const TAIL_BYTES: [u64; 5] = [16 << 10, 256 << 10, 4 << 20, 32 << 20, 256 << 20];
+/// Parsing holds the end of the file, the reader's copy of it, and one field.
+const TAIL_COPIES: u64 = 3;
 /// The RDB opcode of an auxiliary field.
 const AUX: u8 = 0xfa;
 const EOF: u8 = 0xff;
@@ -116,6 +118,8 @@ impl Trailer {
                 AUX_EMPTIED => trailer.emptied = ranges_from_text(&value),
                 AUX_PAIRING | AUX_SETTINGS if trailer.mask.len > 0 => {}
                 AUX_PAIRING | AUX_SETTINGS => trailer.mask = Mask::of(&tail[start..], &name)?,
+                // Readers do not need them, and they can take tens of megabytes.
+                AUX_RECEIPTS => {}
                 _ => trailer.state.load_field(&name, &value).ok()?,
             }
         }
@@ -245,7 +249,7 @@ impl Feed {
             emptied: Some(emptied),
             state,
             mask,
-        }) = self.trailer(info).await
+        }) = self.trailer(info).await?
         else {
             return Ok(None);
         };
@@ -263,18 +267,21 @@ impl Feed {
         Ok(Some((snapshot, Some((info.clone(), mask)))))
     }
 
-    async fn trailer(&self, info: &SnapshotInfo) -> Option<Trailer> {
-        for len in TAIL_BYTES {
-            let tail = self
-                .read_file(info, info.len.saturating_sub(len), len)
-                .await
-                .ok()?;
-            let trailer = run_blocking(move || Ok(Trailer::parse(&tail))).await.ok()?;
-            if trailer.is_some() || len >= info.len {
-                return trailer;
+    async fn trailer(&self, info: &SnapshotInfo) -> Result<Option<Trailer>> {
+        let mut charge = new_charge(self).await?;
+        for len in TAIL_BYTES.map(|len| len.min(info.len)) {
+            check_room(TAIL_COPIES * len)?;
+            charge.resize((TAIL_COPIES * len) as usize);
+            let Ok(tail) = self.read_file(info, info.len - len, len).await else {
+                break;
+            };
+            let trailer = run_blocking(move || Ok(Trailer::parse(&tail))).await;
+            let trailer = trailer.ok().flatten();
+            if trailer.is_some() || len == info.len {
+                return Ok(trailer);
             }
         }
-        None
+        Ok(None)
     }
 
     pub async fn fetch(&self, id: u64, offset: u64) -> Result<Vec<u8>> {
