@@ -249,7 +249,8 @@ async fn quarantine_tail(disk: &dyn Disk, segment: &Segment) -> io::Result<()> {
     copied
 }
 
-/// Removes the quarantined files in `dir`.
+/// Durably removes the quarantined files in `dir`. Nothing would remove one that a crash brings back
+/// after the repair has ended.
 pub async fn remove_quarantined(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     for entry in disk.list(dir).await? {
         let path = dir.join(entry.name);
@@ -257,7 +258,7 @@ pub async fn remove_quarantined(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
             disk.remove(&path).await?;
         }
     }
-    Ok(())
+    disk.sync_dir(dir).await
 }
 
 pub fn is_quarantined(path: &Path) -> bool {
