@@ -3,16 +3,19 @@
 //!
 //! ```text
 //! replica                             primary
-//! MFSTART ──────────────────────────► Action::PauseWrites
+//! MFSTART, PING ────────────────────► Action::PauseWrites
+//!         ◄────────────────────────── PONG
 //!                                     on_writes_paused(final offset)
 //!         ◄────────────────────────── PING with that offset and the PAUSED flag
 //! reaches the offset, then starts an election without waiting for a failure
 //! ```
 //!
-//! No writes are lost, because none is acknowledged between the pause and the takeover.
+//! No writes are lost, because none is acknowledged between the pause and the takeover. The `PONG`
+//! shows that the request has arrived. Without it, the flag may belong to an earlier pause that is
+//! about to end.
 
-use super::{Bus, flags};
-use crate::api::{Action, Now};
+use super::{Bus, Ix, flags};
+use crate::api::{Action, LinkId, Now};
 use crate::injected::injected;
 use crate::node::Node;
 use crate::wire::{MessageType, mflags};
@@ -66,6 +69,8 @@ pub(super) struct Manual {
     until: Option<u64>,
     /// On a replica: whether the election may start.
     may_start: bool,
+    /// On a replica: the link of the request, and the replies on it that precede the confirmation.
+    unconfirmed: Option<(LinkId, u32)>,
     /// On a replica: the paused primary's final replication offset.
     goal: Option<u64>,
     /// On a replica: whether the election was allowed because this node had reached `goal`.
@@ -114,6 +119,7 @@ impl Bus {
             Failover::Agreed => {
                 info!("Manual failover user request accepted.");
                 self.request_failover();
+                self.confirm_request(primary, now);
             }
             Failover::Force => {
                 info!("Forced failover user request accepted.");
@@ -146,6 +152,23 @@ impl Bus {
         Ok(())
     }
 
+    /// Sends a ping after the request, on the same link.
+    fn confirm_request(&mut self, primary: Ix, now: Now) {
+        if let Some(link) = self.table.node(primary).conn.link {
+            let earlier = self.links.get(&link).map_or(0, |it| it.unanswered);
+            self.manual.unconfirmed = Some((link, earlier));
+            self.send_ping(link, MessageType::Ping, now);
+        }
+    }
+
+    /// On a replica: counts a reply on an outbound link towards the confirmation of the request.
+    pub(super) fn note_reply(&mut self, link: LinkId) {
+        if let Some((_, earlier)) = self.manual.unconfirmed.filter(|it| it.0 == link) {
+            self.manual.unconfirmed = earlier.checked_sub(1).map(|rest| (link, rest));
+            self.todo.failover = true;
+        }
+    }
+
     /// Allows an election to start, regardless of the outcome of any earlier one.
     fn start_manual_failover(&mut self) {
         self.reset_election();
@@ -168,7 +191,7 @@ impl Bus {
         let is_waiting = self.manual.is_under_way() && !self.manual.may_start;
         let is_at_end = self.manual.goal == Some(self.my().offset);
         let has_all = is_at_end || injected("takeover_without_end");
-        if is_waiting && self.source.is_linked && has_all {
+        if is_waiting && self.manual.unconfirmed.is_none() && self.source.is_linked && has_all {
             info!("All primary replication stream processed, manual failover can start.");
             self.manual.has_caught_up = true;
             self.start_manual_failover();

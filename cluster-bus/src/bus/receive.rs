@@ -438,6 +438,7 @@ impl Bus {
             }
         }
         if kind == MessageType::Pong && !inbound {
+            self.note_reply(link);
             self.on_pong(link, now);
         }
         if let Some(ix) = sender.filter(|ix| *ix != self.me) {

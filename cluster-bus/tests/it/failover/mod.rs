@@ -605,6 +605,24 @@ fn manual_failover_times_out() {
     world.agreed(0, 3);
 }
 
+/// The earlier pause may end before the primary learns of the takeover.
+#[test]
+fn manual_failover_does_not_rely_on_the_pause_of_an_earlier_request() {
+    let mut world = cluster(3, &[0], config);
+    world.lagging.insert(3);
+    assert!(world.write(0));
+    let now = world.now;
+    world.buses[3].fail_over(Failover::Agreed, now).unwrap();
+    world.run(4000);
+    let now = world.now;
+    world.buses[3].fail_over(Failover::Agreed, now).unwrap();
+    // The second request does not arrive.
+    while world.buses[3].poll_action(now).is_some() {}
+    world.lagging.clear();
+    world.run(700);
+    world.agreed(0, 0);
+}
+
 /// A manual failover must wait while the primary is handing slots to a migration target. Otherwise
 /// the promoted replica would claim those slots too, and both it and the target would acknowledge
 /// writes to them until the replica saw the target's claim.
