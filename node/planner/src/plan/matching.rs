@@ -16,6 +16,20 @@ pub(super) struct Matched<'a> {
     pub kept: BTreeSet<&'a str>,
 }
 
+/// Describes a shard with neither a primary nor slots. A node that was down while its shard was
+/// dissolved keeps a log that can never elect one. It may also be the last copy of a lost shard, so
+/// only the operator can discard it.
+fn suspected_remnant(cluster: &Cluster, shard: &Shard) -> Option<String> {
+    let mut nodes = shard.data_members().map(|it| &cluster.nodes[&it.id]);
+    let is_suspect = shard.primary.is_none() && shard.slots.is_empty();
+    let Node { name, .. } = nodes.find(|node| is_suspect && node.answers())?;
+    Some(format!(
+        "shard {} has no primary and no slots. If it was removed while {name} was down, stop that \
+         node and move its directory away",
+        shard.name()
+    ))
+}
+
 /// A shard of the shape.
 pub(super) struct Wanted<'a> {
     pub shape: &'a ShardShape,
@@ -59,11 +73,15 @@ impl<'a> Wanted<'a> {
         homes.sort_by_key(|(_, it)| Reverse((cluster.has_data(it), it.log.members.len())));
         if let Some(&(first, home)) = homes.first() {
             let mut others = homes.iter();
-            if let Some((other, _)) =
+            if let Some(&(other, shard)) =
                 others.find(|(_, it)| it.id != home.id && cluster.has_data(it))
             {
+                let mut both = [home, shard].into_iter();
+                let advice = both.find_map(|it| suspected_remnant(cluster, it));
+                let advice = advice.map_or(String::new(), |it| format!(": {it}"));
                 return Err(format!(
-                    "{} and {} cannot be in one shard, because each has slots or keys of its own",
+                    "{} and {} cannot be in one shard, because each has slots or keys of its \
+                     own{advice}",
                     first.name, other.name
                 ));
             }
@@ -350,19 +368,11 @@ impl<'a> Matched<'a> {
         unled.map_or(Ok(()), |it| Err(self.no_primary(it)))
     }
 
-    /// Describes a shard without a primary. A node that was down while its shard was dissolved keeps
-    /// a log that can never elect one. It may also be the last copy of a lost shard, so only the
-    /// operator can discard it.
+    /// Describes a shard without a primary.
     pub fn no_primary(&self, shard: &Shard) -> String {
         let (id, advice) = (shard.name(), recovery(self.cluster, shard));
-        let mut nodes = shard.data_members().map(|it| &self.cluster.nodes[&it.id]);
-        match nodes.find(|node| node.answers() && shard.slots.is_empty()) {
-            Some(Node { name, .. }) => format!(
-                "shard {id} has no primary and no slots. If it was removed while {name} was down, \
-                 stop that node and move its directory away"
-            ),
-            None => format!("shard {id} has no primary{advice}"),
-        }
+        suspected_remnant(self.cluster, shard)
+            .unwrap_or_else(|| format!("shard {id} has no primary{advice}"))
     }
 
     /// Returns whether any node has data, or knows of an assigned slot.

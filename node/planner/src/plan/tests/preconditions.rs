@@ -138,6 +138,17 @@ fn a_suspected_orphan_is_named_while_it_keeps_its_witness_from_being_forgotten()
     );
 }
 
+#[test]
+fn a_suspected_orphan_is_named_if_the_shape_adds_it_to_a_shard() {
+    let world = World::readmitted("a2 b2 w2", &["a2", "w2"]).with("a1", |it| it.usage.uptime_s = 1);
+    let next = next_step(&declared(&["a1 b1 b2"]), &world.observe());
+    let is_named = |why: &str| why.contains("of its own") && why.contains("removed while b2");
+    assert!(
+        matches!(&next, Next::Refuse(why) if is_named(why)),
+        "{next:?}"
+    );
+}
+
 /// Checks the plan that replaces `b1` with `b9`, while the nodes in `differing` report a key.
 fn check_replacement(world: &World, differing: [&str; 2], force: bool) -> Result<(), String> {
     let mut world = world.clone();
