@@ -182,6 +182,18 @@ async fn a_quarantined_snapshot_holds_its_files_until_the_repair_ends() {
 }
 
 #[tokio::test]
+async fn a_crash_after_a_repair_does_not_bring_back_a_quarantined_snapshot() {
+    let disk = MemDisk::new();
+    take(&start(&disk).await, 1).await.unwrap();
+    Snapshots::quarantine(&disk, Path::new("/group"))
+        .await
+        .unwrap();
+    start(&disk).await.remove_quarantined().await.unwrap();
+    disk.crash(Crash::LoseUnsynced);
+    assert!(remaining(start(&disk).await.attachments()).await.is_empty());
+}
+
+#[tokio::test]
 async fn a_snapshot_opens_with_100_000_missing_files() {
     let disk = MemDisk::new();
     let snapshots = start(&disk).await;
