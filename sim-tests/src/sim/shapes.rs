@@ -158,6 +158,11 @@ impl Run {
                     _ = interruption => {}
                     () = reconciler::run(self, &desired, &mut rng) => {}
                 }
+                // Another shape may found the cluster at another shard. Only the operator lock keeps
+                // that apart from a founding that is still in flight.
+                if !self.is_founded.get() {
+                    sleep(Duration::from_millis(holdfast_planner::lock::LEASE_MS)).await;
+                }
                 let before = desired.machines();
                 let may_revert = halted.is_none() && !reached.shards.is_empty();
                 desired = match may_revert && rng.chance(0.6) {
