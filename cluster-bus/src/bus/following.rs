@@ -105,9 +105,9 @@ impl Bus {
         self.todo.failover |= self.manual.is_under_way();
     }
 
-    /// Sets whether the replica is loading a fully received RDB file from its primary. No election
-    /// starts during the load, because promotion would abort it and could leave the node without
-    /// data. Valkey does not fail over while loading either.
+    /// Sets whether the replica is replacing its data with its primary's RDB file. It is not
+    /// promoted meanwhile, because that would abort the load and leave it without data. Valkey does
+    /// not fail over while loading either.
     pub fn set_loading(&mut self, is_loading: bool) {
         self.source.is_loading = is_loading;
     }
@@ -129,7 +129,15 @@ impl Bus {
     /// The caller also passes `false` to delay a manual failover while clients would just have to
     /// wait for this node's disk afterwards.
     pub fn set_linked(&mut self, is_linked: bool) {
+        if self.source.is_linked && !is_linked {
+            self.void_request();
+        }
         self.source.is_linked = is_linked;
+    }
+
+    /// Returns whether this node is a replica under `durability async`.
+    pub fn is_plain_replica(&self) -> bool {
+        !self.cfg.quorum && self.my().is_replica()
     }
 
     /// Returns whether this node is a replica of the node with this client address.

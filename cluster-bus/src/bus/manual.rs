@@ -6,13 +6,16 @@
 //! MFSTART, PING ────────────────────► Action::PauseWrites
 //!         ◄────────────────────────── PONG
 //!                                     on_writes_paused(final offset)
-//!         ◄────────────────────────── PING with that offset and the PAUSED flag
+//!         ◄────────────────────────── PING with the PAUSED flag
+//! PING ─────────────────────────────►
+//!         ◄────────────────────────── PONG with that flag and the offset
 //! reaches the offset, then starts an election without waiting for a failure
 //! ```
 //!
-//! No writes are lost, because none is acknowledged between the pause and the takeover. The `PONG`
-//! shows that the request has arrived. Without it, the flag may belong to an earlier pause that is
-//! about to end.
+//! No writes are lost, because none is acknowledged between the pause and the takeover. Only a
+//! reply that follows the request on the same link counts, since any other message may describe an
+//! earlier pause. A primary forgets its pause when it restarts, so the replica starts over when it
+//! loses its replication link.
 
 use super::{Bus, Ix, flags};
 use crate::api::{Action, LinkId, Now};
@@ -60,6 +63,29 @@ pub enum FailoverError {
          again with CLIENT KILL TYPE primary. CLUSTER FAILOVER FORCE loses them"
     )]
     Incomplete,
+    /// This node has discarded its data for a full sync.
+    #[error("This replica is loading its primary's data. Try again when it has finished")]
+    Loading,
+}
+
+/// The state of a replica's request that its primary pause.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Request {
+    /// It must be sent again.
+    Void,
+    /// It was sent on this link, where this many replies precede the confirmation.
+    Sent(LinkId, u32),
+    /// It has arrived on this link.
+    Confirmed(LinkId),
+}
+
+impl Request {
+    fn link(self) -> Option<LinkId> {
+        match self {
+            Request::Void => None,
+            Request::Sent(link, _) | Request::Confirmed(link) => Some(link),
+        }
+    }
 }
 
 /// State of a manual failover.
@@ -69,12 +95,10 @@ pub(super) struct Manual {
     until: Option<u64>,
     /// On a replica: whether the election may start.
     may_start: bool,
-    /// On a replica: the link of the request, and the replies on it that precede the confirmation.
-    unconfirmed: Option<(LinkId, u32)>,
+    /// On a replica: its request, unless the failover is forced.
+    request: Option<Request>,
     /// On a replica: the paused primary's final replication offset.
     goal: Option<u64>,
-    /// On a replica: whether the election was allowed because this node had reached `goal`.
-    has_caught_up: bool,
     /// On a primary: the replica that is to take over.
     candidate: Option<NodeId>,
     /// On a primary: whether writes are paused.
@@ -113,13 +137,15 @@ impl Bus {
         if how == Failover::Agreed && self.source.is_incomplete {
             return Err(FailoverError::Incomplete);
         }
+        if how == Failover::Takeover && self.source.is_loading {
+            return Err(FailoverError::Loading);
+        }
         self.end_manual_failover();
         self.manual.until = Some(now.mono_ms + self.cfg.manual_failover_timeout_ms);
         match how {
             Failover::Agreed => {
                 info!("Manual failover user request accepted.");
-                self.request_failover();
-                self.confirm_request(primary, now);
+                self.request_pause(primary, now);
             }
             Failover::Force => {
                 info!("Forced failover user request accepted.");
@@ -152,20 +178,51 @@ impl Bus {
         Ok(())
     }
 
-    /// Sends a ping after the request, on the same link.
-    fn confirm_request(&mut self, primary: Ix, now: Now) {
-        if let Some(link) = self.table.node(primary).conn.link {
+    /// Sends the request, and then a ping on the same link.
+    fn request_pause(&mut self, primary: Ix, now: Now) {
+        self.manual.request = Some(Request::Void);
+        if let Some(link) = self.table.node(primary).conn.link
+            && self.request_failover()
+        {
             let earlier = self.links.get(&link).map_or(0, |it| it.unanswered);
-            self.manual.unconfirmed = Some((link, earlier));
+            self.manual.request = Some(Request::Sent(link, earlier));
             self.send_ping(link, MessageType::Ping, now);
+        }
+    }
+
+    /// On a replica: stops relying on the primary's pause until a new request is confirmed.
+    pub(super) fn void_request(&mut self) {
+        if self.manual.request.and_then(Request::link).is_some() {
+            info!("Manual failover interrupted: a link to the primary was lost.");
+            self.manual.request = Some(Request::Void);
+            (self.manual.goal, self.manual.may_start) = (None, false);
+            self.end_election();
+        }
+    }
+
+    /// On a replica: sends a void or lost request again once the primary's stream is back.
+    fn repeat_request(&mut self, primary: Ix, now: Now) {
+        let link = self.manual.request.and_then(Request::link);
+        if self.manual.goal.is_none() && link != self.table.node(primary).conn.link {
+            self.void_request();
+        }
+        // The primary would stay paused for a whole timeout, even if this node gives up first.
+        let half_ms = self.cfg.manual_failover_timeout_ms / 2;
+        let has_time = self.manual.until >= Some(now.mono_ms + half_ms);
+        if self.manual.request == Some(Request::Void) && self.source.is_linked && has_time {
+            self.request_pause(primary, now);
         }
     }
 
     /// On a replica: counts a reply on an outbound link towards the confirmation of the request.
     pub(super) fn note_reply(&mut self, link: LinkId) {
-        if let Some((_, earlier)) = self.manual.unconfirmed.filter(|it| it.0 == link) {
-            self.manual.unconfirmed = earlier.checked_sub(1).map(|rest| (link, rest));
-            self.todo.failover = true;
+        if let Some(Request::Sent(sent_on, earlier)) = self.manual.request
+            && sent_on == link
+        {
+            self.manual.request = Some(match earlier.checked_sub(1) {
+                Some(rest) => Request::Sent(link, rest),
+                None => Request::Confirmed(link),
+            });
         }
     }
 
@@ -176,26 +233,32 @@ impl Bus {
         self.todo.failover = true;
     }
 
-    /// On a replica: records the offset at which the primary has paused.
-    pub(super) fn note_pause(&mut self, offset: u64) {
-        if self.manual.is_under_way() && self.my().is_replica() && self.manual.goal.is_none() {
+    /// On a replica: handles a message on `link` that shows its primary paused at `offset`.
+    pub(super) fn note_pause(&mut self, link: LinkId, offset: u64, now: Now) {
+        let Some(request) = self.manual.request.filter(|_| self.manual.goal.is_none()) else {
+            return;
+        };
+        if request == Request::Confirmed(link) {
             info!("Received replication offset for paused primary manual failover: {offset}");
             self.manual.goal = Some(offset);
             self.todo.failover = true;
+        } else if let Some(link) = request.link() {
+            self.send_ping(link, MessageType::Ping, now);
         }
     }
 
     /// On a replica: starts the election once it has caught up with the paused primary, and
-    /// abandons it if more writes arrive. A primary forgets its pause when it restarts.
+    /// abandons it if more writes arrive.
     pub(super) fn check_caught_up(&mut self) {
-        let is_waiting = self.manual.is_under_way() && !self.manual.may_start;
+        if !matches!(self.manual.request, Some(Request::Confirmed(_))) {
+            return;
+        }
         let is_at_end = self.manual.goal == Some(self.my().offset);
         let has_all = is_at_end || injected("takeover_without_end");
-        if is_waiting && self.manual.unconfirmed.is_none() && self.source.is_linked && has_all {
+        if !self.manual.may_start && self.source.is_linked && has_all {
             info!("All primary replication stream processed, manual failover can start.");
-            self.manual.has_caught_up = true;
             self.start_manual_failover();
-        } else if self.manual.has_caught_up && !has_all {
+        } else if self.manual.may_start && !has_all {
             warn!("Manual failover aborted: the primary is no longer paused.");
             self.forget_failovers();
         }
@@ -255,11 +318,14 @@ impl Bus {
         }
     }
 
-    /// Enforces the manual failover timeout and pings the candidate. Called on every tick.
+    /// Enforces the manual failover timeout, and repeats its messages. Called on every tick.
     pub(super) fn tend_manual_failover(&mut self, now: Now) {
         if self.manual.until.is_some_and(|until| until < now.mono_ms) {
             warn!("Manual failover timed out.");
             self.end_manual_failover();
+        }
+        if let Some(primary) = self.my().replica_of {
+            self.repeat_request(primary, now);
         }
         self.ping_candidate(now);
     }

@@ -291,6 +291,7 @@ impl Bus {
         self.end_silence(now);
         let extensions = self.links.get(&link).is_some_and(|l| l.extensions);
         let my_epoch = self.my().config_epoch;
+        let is_my_leader = self.cfg.quorum && self.my().replica_of == Some(ix);
         let node = self.table.node_mut(ix);
         node.liveness.note_data(now);
         node.liveness.spoke_at = Some(now.mono_ms);
@@ -315,20 +316,22 @@ impl Bus {
         if node.has(flags::HANDSHAKE) {
             return;
         }
-        let was_empty = node.offset == 0;
+        let (was_empty, was_silent) = (node.offset == 0, node.heard_epoch == 0);
         node.offset = header.offset;
         node.heard_epoch = match header.replica_of {
             None => header.config_epoch,
             Some(_) => 0,
         };
         self.todo.view |= was_empty != (header.offset == 0);
+        // The routing table depends on `Bus::has_heard_leader`.
+        self.todo.view |= is_my_leader && was_silent != (node.heard_epoch == 0);
         if header.replica_of.is_none() && header.config_epoch > node.config_epoch {
             let was_older = node.config_epoch < my_epoch;
             node.config_epoch = header.config_epoch;
             // If the sender is our new Raft leader, announce again that we follow it. Our first
             // announcement carried the sender's old config epoch, so other nodes discarded it as
             // stale.
-            if self.cfg.quorum && was_older && self.my().replica_of == Some(ix) {
+            if is_my_leader && was_older {
                 self.announce();
             }
             match self.table.node(ix).slot_count {
@@ -340,7 +343,7 @@ impl Bus {
         }
         self.current_epoch = self.current_epoch.max(header.current_epoch);
         if header.mflags & mflags::PAUSED != 0 && self.my().replica_of == Some(ix) {
-            self.note_pause(header.offset);
+            self.note_pause(link, header.offset, now);
         }
     }
 

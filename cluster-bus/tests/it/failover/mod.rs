@@ -351,6 +351,42 @@ fn voters_that_have_just_started_are_asked_again() {
     assert!(world.paused.is_empty());
 }
 
+/// The restarted primary may acknowledge writes before the replica has its stream again.
+#[test]
+fn manual_failover_starts_over_if_the_stream_is_lost() {
+    let mut world = cluster(3, &[0], config);
+    for n in [1, 2] {
+        world.kill(n);
+        world.restart(n);
+    }
+    world.run(500);
+    let now = world.now;
+    world.buses[3].fail_over(Failover::Agreed, now).unwrap();
+    world.run(300);
+    world.lagging.insert(3);
+    world.kill(0);
+    world.restart(0);
+    world.run(2000);
+    world.agreed(0, 0);
+    assert!(world.write(0));
+    let end = world.offsets[0];
+    world.lagging.clear();
+    world.run(2000);
+    world.agreed(0, 3);
+    assert_eq!(world.offsets[3], end);
+}
+
+#[test]
+fn manual_failover_repeats_a_request_that_was_lost_with_its_link() {
+    let mut world = cluster(3, &[0], config);
+    let now = world.now;
+    world.buses[3].fail_over(Failover::Agreed, now).unwrap();
+    world.lose_pending(3);
+    // The replica redials once its ping has been unanswered for half the node timeout.
+    world.run(4000);
+    world.agreed(0, 3);
+}
+
 /// A restart ends the primary's write pause, so a late election would lose its latest writes.
 #[test]
 fn manual_failover_ends_if_the_primary_writes_again() {
@@ -504,6 +540,9 @@ fn no_election_while_loading_primarys_rdb() {
     world.kill(0);
     world.run(20_000);
     assert!(seen(&world, 1, 0).failed);
+    let now = world.now;
+    let refused = world.buses[3].fail_over(Failover::Takeover, now);
+    assert_eq!(refused, Err(FailoverError::Loading));
     assert!(world.buses[3].myself().replica);
     world.buses[3].set_loading(false);
     world.run(6000);
@@ -616,8 +655,7 @@ fn manual_failover_does_not_rely_on_the_pause_of_an_earlier_request() {
     world.run(4000);
     let now = world.now;
     world.buses[3].fail_over(Failover::Agreed, now).unwrap();
-    // The second request does not arrive.
-    while world.buses[3].poll_action(now).is_some() {}
+    world.lose_pending(3);
     world.lagging.clear();
     world.run(700);
     world.agreed(0, 0);

@@ -378,6 +378,15 @@ impl World {
             .retain(|(from, _), (to, _)| !pair.contains(&(*from, *to)));
     }
 
+    /// Drops node `n`'s pending messages, and all that it sends later on the same connections.
+    pub fn lose_pending(&mut self, n: usize) {
+        while let Some(action) = self.buses[n].poll_action(self.now) {
+            if let Action::Send { link, .. } = action {
+                self.ends.remove(&(n, link));
+            }
+        }
+    }
+
     /// Returns the number of working connections between two nodes.
     pub fn links(&self, a: usize, b: usize) -> usize {
         let ends = self.ends.iter();
