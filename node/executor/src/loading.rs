@@ -8,7 +8,7 @@ use crate::executor::Executor;
 use crate::memory::spilling;
 use crate::persistence::aof::load::{Failure, NOT_RELOADED, next_aof_part, on_preamble_read};
 use crate::persistence::aof::{AofLoad, AofState, Next};
-use crate::persistence::rdb::load::{Purpose, Step, load_request};
+use crate::persistence::rdb::load::{LOAD_POLL, Purpose, Step, load_request};
 use crate::{migration, persistence, replication};
 use holdfast_engine::LoadBatch;
 use holdfast_resp::write;
@@ -118,6 +118,10 @@ fn load_aof_some(
 /// Processes some of the data read from an RDB file. At the end of the file, returns whether
 /// the load succeeded.
 fn load_some(ex: &mut Executor) -> Option<bool> {
+    if ex.persist.is_about_to_discard() && !ex.upstream.may_discard_data() {
+        ex.core.host.sleep(LOAD_POLL);
+        return None;
+    }
     for _ in 0..BATCHES_PER_TURN {
         match ex.persist.read_step(&mut ex.core, &mut ex.aof) {
             Step::More => {}

@@ -147,11 +147,12 @@ struct StreamNews {
 }
 
 impl StreamNews {
-    /// Reports the replication state to the bus. Called several times per second.
+    /// Reports the replication state to the bus. Called at least several times per second.
     fn tell(&mut self, bus: &mut Bus, now: Now) {
+        let is_loading = self.facts.is_loading();
         let (offset, heard) = (self.facts.offset(), self.facts.heard());
         bus.set_incomplete(self.facts.is_incomplete());
-        if bus.config().quorum || !bus.myself().replica {
+        if !bus.is_plain_replica() {
             // In a durable shard the Raft log decides failovers, so the bus needs only the offset.
             return bus.set_offset(offset);
         }
@@ -161,10 +162,20 @@ impl StreamNews {
         } else if heard != self.heard {
             (self.heard, self.heard_at_ms) = (heard, Some(now.mono_ms));
         }
-        bus.set_loading(self.facts.is_loading());
+        bus.set_loading(is_loading);
         bus.set_linked(self.facts.can_take_over());
         let silent_ms = self.heard_at_ms.map(|at| now.mono_ms.saturating_sub(at));
         bus.set_replica_state(offset, silent_ms, now);
+    }
+
+    /// Prepares a step in which the bus may promote a plain replica: a full sync cannot discard the
+    /// data until the end of [`ClusterHost::settle`], and the bus learns if one already has. After
+    /// a promotion these facts are replaced, so they stay reserved until the executor follows suit.
+    fn reserve(&mut self, bus: &mut Bus, now: Now) {
+        if bus.is_plain_replica() {
+            self.facts.set_reserved(true);
+            self.tell(bus, now);
+        }
     }
 }
 
@@ -332,11 +343,12 @@ impl ClusterHost {
     }
 
     pub fn on_event(&mut self, event: HostEvent, shard: &mut dyn ShardControl) {
+        let now = self.node.now();
+        self.stream.reserve(&mut self.node.bus, now);
         match event {
             HostEvent::Bus(event) => {
                 let tick = matches!(event, BusEvent::Tick);
                 if tick {
-                    let now = self.node.now();
                     self.stream.tell(&mut self.node.bus, now);
                 }
                 self.node.on_event(event);
@@ -358,10 +370,7 @@ impl ClusterHost {
                     self.request(ResumeSlots(PauseId::Command(client)));
                 }
             }
-            HostEvent::Paused(pause, end) => {
-                let now = self.node.now();
-                self.node.bus.on_writes_paused(pause, end, now);
-            }
+            HostEvent::Paused(pause, end) => self.node.bus.on_writes_paused(pause, end, now),
         }
     }
 
@@ -461,6 +470,8 @@ impl ClusterHost {
         if let Some(refusal) = self.jobs.refusal(&command.argv) {
             return self.queue_reply(command.token, refusal.to_vec());
         }
+        let now = self.node.now();
+        self.stream.reserve(&mut self.node.bus, now);
         let call = Call {
             is_replicated: command.replicated.is_some(),
             argv: &command.argv,
@@ -468,7 +479,7 @@ impl ClusterHost {
             keyspace_empty: command.keyspace_empty,
             keys_in_slot: command.keys_in_slot,
             reach: command.client.reach,
-            now: self.node.now(),
+            now,
         };
         match self
             .ctl
@@ -608,6 +619,8 @@ impl ClusterHost {
             ClusterCtl::saved(self.node.save_conf().await, &mut bytes);
             self.queue_reply(token, bytes);
         }
+        let now = self.node.now();
+        self.stream.reserve(&mut self.node.bus, now);
         let mut changed = false;
         for output in self.node.carry_out().await? {
             match output {
@@ -664,6 +677,7 @@ impl ClusterHost {
                 | Action::Persist { .. } => {}
             }
         }
+        self.stream.facts.set_reserved(false);
         send_all(&self.executor, &mut self.first);
         let makes_table = self.routing_due && self.first.is_empty();
         if makes_table {

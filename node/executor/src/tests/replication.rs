@@ -264,31 +264,55 @@ fn a_replica_that_ends_takes_nothing_more() {
     assert!(crate::replication::plan_link(&mut t.ex, link).is_none());
 }
 
-/// While a replica loads an RDB file that it has received from its primary and stored on disk, it
-/// reports to the cluster that it is loading. It should not be promoted then, because that would
-/// abort the load and its old data is already gone.
+/// While a replica replaces its data with its primary's RDB file, it reports to the cluster that it
+/// is loading. It should not be promoted then, because that would abort the load and its old data
+/// is already gone.
 #[test]
 fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
-    for is_kept in [true, false] {
-        let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
-        crate::replication::follow_in_cluster(&mut t.ex, "primary".into(), 6379, false);
-        let facts = Arc::<StreamFacts>::default();
-        crate::replication::show_stream_in(&mut t.ex, facts.clone());
-        let start = StreamStart {
-            id: "s".repeat(40),
-            offset: 100,
-        };
-        let mut load = SyncLoad::new(start, false, Box::new(|_, _| {}));
-        load.kept = is_kept.then(|| "dump.rdb".into());
-        // The rest of the file has not been read yet.
-        let file = File([Loaded::Accepted].into());
-        let link = t.ex.upstream.last_link();
-        crate::replication::load_sync(&mut t.ex, link, Box::new(file), load);
+    for is_separate in [true, false] {
+        let (mut t, facts) = about_to_load(is_separate);
         t.pass(1);
-        assert_eq!(facts.is_loading(), is_kept);
+        assert_eq!(facts.is_loading(), !is_separate);
         crate::replication::fail_sync(&mut t.ex);
         t.pass(1);
         assert!(!facts.is_loading());
+    }
+}
+
+/// Returns a replica in a cluster that has one key, and has begun a full sync.
+fn about_to_load(is_separate: bool) -> (Test, Arc<StreamFacts>) {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    t.ex.core.execute_quietly(0, &[b"SET", b"k", b"v"]);
+    t.ex.flush_effects();
+    crate::replication::follow_in_cluster(&mut t.ex, "primary".into(), 6379, false);
+    let facts = Arc::<StreamFacts>::default();
+    crate::replication::show_stream_in(&mut t.ex, facts.clone());
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    let load = SyncLoad::new(start, is_separate, Box::new(|_, _| {}));
+    // The rest of the file has not been read yet.
+    let file = File([Loaded::Accepted].into());
+    let link = t.ex.upstream.last_link();
+    crate::replication::load_sync(&mut t.ex, link, Box::new(file), load);
+    (t, facts)
+}
+
+/// The bus may have promoted the replica already, and the other nodes would copy its empty data.
+#[test]
+fn a_full_sync_keeps_the_data_while_the_bus_may_promote_the_replica() {
+    for is_promoted in [true, false] {
+        let (mut t, facts) = about_to_load(false);
+        facts.set_reserved(true);
+        t.pass(1);
+        assert_eq!(t.ex.core.engine.dbsize(0), 1);
+        match is_promoted {
+            true => crate::replication::lead_in_cluster(&mut t.ex, false),
+            false => facts.set_reserved(false),
+        }
+        t.pass(1);
+        assert_eq!(t.ex.core.key_exists(0, b"k"), is_promoted);
     }
 }
 

@@ -19,6 +19,9 @@ use std::path::PathBuf;
 /// serves any client.
 pub(crate) const SHORT_LOAD_MS: u64 = 500;
 
+/// How long a load sleeps instead of spinning while it waits for another thread.
+pub(crate) const LOAD_POLL: std::time::Duration = std::time::Duration::from_micros(50);
+
 /// Maximum number of empty keys that are logged by name.
 const EMPTY_KEYS_LOGGED: u64 = 10;
 
@@ -296,10 +299,16 @@ impl Persistence {
         loading.is_some_and(|it| now_us.saturating_sub(it.started_us) < SHORT_LOAD_MS * 1000)
     }
 
-    /// Whether a primary's file is being loaded from disk, after it was received completely.
-    pub(crate) fn is_loading_kept_file(&self) -> bool {
+    /// Whether a primary's file is being loaded without keeping the old data until the end.
+    pub(crate) fn is_loading_in_place(&self) -> bool {
         let load = self.loading.as_ref().and_then(Loading::sync_load);
-        load.is_some_and(|it| it.kept.is_some())
+        load.is_some_and(|it| !it.is_separate)
+    }
+
+    /// Whether the next item of a primary's file may discard the data.
+    pub(crate) fn is_about_to_discard(&self) -> bool {
+        let load = self.loading.as_ref().and_then(Loading::sync_load);
+        load.is_some_and(|it| !it.is_separate && !it.replaces)
     }
 
     /// If this node is loading its own data, records the lost `slots` and returns `true`. Their
@@ -350,9 +359,9 @@ impl Persistence {
             return Step::Waits;
         };
         let Some(loaded) = input.poll() else {
-            // The reader thread is behind, so sleep briefly instead of spinning.
+            // The reader thread is behind.
             if !loading.serves_old_data() {
-                core.host.sleep(std::time::Duration::from_micros(50));
+                core.host.sleep(LOAD_POLL);
             }
             return Step::Waits;
         };

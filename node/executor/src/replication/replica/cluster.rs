@@ -20,6 +20,8 @@ pub struct StreamFacts {
     can_take_over: AtomicBool,
     is_loading: AtomicBool,
     is_incomplete: AtomicBool,
+    /// Set by the control thread while the bus may promote this node.
+    is_reserved: AtomicBool,
 }
 
 impl StreamFacts {
@@ -47,10 +49,17 @@ impl StreamFacts {
         self.can_take_over.load(Ordering::Acquire)
     }
 
-    /// Returns whether the primary's RDB file has been fully received and is being loaded.
-    /// Promotion would abort the load.
+    /// Returns whether a primary's RDB file is being loaded that promotion must not abort. If it is
+    /// not, the facts that are read next include the outcome of the last load.
     pub fn is_loading(&self) -> bool {
-        self.is_loading.load(Ordering::Acquire)
+        self.is_loading.load(Ordering::SeqCst)
+    }
+
+    /// Sets whether the bus may promote this node. Once this is set and [`Self::is_loading`] then
+    /// returns `false`, no full sync discards the data. Each thread sets its own flag before it
+    /// reads the other's, so at least one of them yields.
+    pub fn set_reserved(&self, is_reserved: bool) {
+        self.is_reserved.store(is_reserved, Ordering::SeqCst);
     }
 
     /// Returns whether this node lacks writes that it could not apply.
@@ -66,6 +75,14 @@ pub(crate) fn owned(argv: &[&[u8]]) -> Vec<Bytes> {
 }
 
 impl Upstream {
+    /// Announces a load, and returns whether it may discard the data now.
+    pub(crate) fn may_discard_data(&self) -> bool {
+        self.stream_facts.as_ref().is_none_or(|facts| {
+            facts.is_loading.store(true, Ordering::SeqCst);
+            !facts.is_reserved.load(Ordering::SeqCst)
+        })
+    }
+
     /// Records activity on the primary's stream.
     pub(crate) fn note_primary_activity(&self) {
         if let Some(facts) = &self.stream_facts {
@@ -110,12 +127,12 @@ pub(crate) fn show_stream(ex: &Executor) {
     let is_incomplete = ex.core.follows() && ex.upstream.unapplied(&ex.core) > 0;
     facts.is_incomplete.store(is_incomplete, Ordering::Release);
     let can_take_over = ex.upstream.is_linked() && !is_incomplete && !ex.aof.awaits_base(&ex.core);
-    let is_loading = ex.persist.is_loading_kept_file();
     facts.has_data.store(has_data, Ordering::Release);
     facts.can_take_over.store(can_take_over, Ordering::Release);
-    facts.is_loading.store(is_loading, Ordering::Release);
     // A reader that observes this offset also observes the flags that apply at it.
     facts.offset.store(offset, Ordering::Release);
+    let is_loading = ex.persist.is_loading_in_place();
+    facts.is_loading.store(is_loading, Ordering::Release);
 }
 
 /// Makes this node a replica, as decided by the cluster. `is_foreign` means that the local data
