@@ -97,6 +97,8 @@ fn table(
     routing.importing = bus.importing();
     routing.claims = bus.slot_claims().clone();
     routing.introduced = bus.is_introduced();
+    routing.awaits_leader =
+        bus.config().quorum && routing.role == ShardRole::Replica && !bus.has_heard_leader();
     if bus.config().quorum && routing.nodes == 1 && routing.slots_assigned() == 0 {
         routing.former = before.and_then(|before| match before.nodes {
             0 | 1 => before.former.clone(),

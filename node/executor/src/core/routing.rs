@@ -127,6 +127,9 @@ pub struct Routing {
     /// Whether other nodes have had time since startup to announce which slots they own. No clients
     /// are served before that, because this shard may have lost slots while the node was down.
     pub introduced: bool,
+    /// Whether this node follows a Raft leader that has not announced itself on the bus, and so may
+    /// not be serving yet.
+    pub awaits_leader: bool,
     /// The last table of the cluster that this durable node has left, while it has no slots and
     /// knows no other node. Some clients reload their slot map only after a redirection.
     pub former: Option<Arc<Routing>>,
@@ -348,6 +351,7 @@ impl Routing {
             importing: BTreeMap::new(),
             claims: SlotClaims::default(),
             introduced: true,
+            awaits_leader: false,
             former: None,
             endpoints,
             owners,

@@ -473,7 +473,8 @@ impl Executor {
         if ours && owned {
             // Wait until the log and the routing table agree on the leader. Until then the leader
             // may not be serving, and two nodes could redirect clients in a loop.
-            let agreed = self.core.shard.leadership.leader().is_some()
+            let agreed = !routing.awaits_leader
+                && self.core.shard.leadership.leader().is_some()
                 && self.core.shard.leadership.leader()
                     == routing.owner(slot).map(|owner| owner.node);
             if !agreed

@@ -63,6 +63,12 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     t.ex.core.wake(Wait::Route);
     t.ex.retry_woken();
     assert_eq!(t.read(client), "", "the other one may not serve yet");
+    let mut early = Routing::clone(&table(2));
+    early.awaits_leader = true;
+    t.ex.core.shard.routing = Some(Arc::new(early));
+    t.ex.core.wake(Wait::Route);
+    t.ex.retry_woken();
+    assert_eq!(t.read(client), "", "it has not announced itself");
     t.ex.core.shard.routing = Some(table(2));
     t.ex.core.wake(Wait::Route);
     t.ex.retry_woken();
