@@ -20,8 +20,17 @@ use holdfast_slot_migration::ShardSlots;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
-/// How much of a file's end is searched for its trailer, in successive attempts.
-const TAIL_BYTES: [u64; 5] = [16 << 10, 256 << 10, 4 << 20, 32 << 20, 256 << 20];
+/// How many KiB at a file's end are searched for its trailer, in successive attempts.
+const TAIL_KIB: [u64; 8] = [
+    16,
+    256,
+    4 << 10,
+    16 << 10,
+    32 << 10,
+    64 << 10,
+    128 << 10,
+    256 << 10,
+];
 /// Parsing holds the end of the file, the reader's copy of it, and one field.
 const TAIL_COPIES: u64 = 3;
 /// The RDB opcode of an auxiliary field.
@@ -269,8 +278,9 @@ impl Feed {
 
     async fn trailer(&self, info: &SnapshotInfo) -> Result<Option<Trailer>> {
         let mut charge = new_charge(self).await?;
-        for len in TAIL_BYTES.map(|len| len.min(info.len)) {
-            check_room(TAIL_COPIES * len)?;
+        for len in TAIL_KIB.map(|kib| (kib << 10).min(info.len)) {
+            check_room(TAIL_COPIES * len)
+                .map_err(|_| try_again("This node lacks the memory to open its snapshot"))?;
             charge.resize((TAIL_COPIES * len) as usize);
             let Ok(tail) = self.read_file(info, info.len - len, len).await else {
                 break;
