@@ -17,7 +17,7 @@ use crate::sim::operator::{field, leader};
 use crate::sim::world::World;
 use crate::sim::{afterwards, workload};
 use madsim::task::{spawn, spawn_local};
-use madsim::time::sleep;
+use madsim::time::{Instant, sleep, sleep_until};
 use std::time::Duration;
 
 /// The `CLIENT PAUSE` duration on the old server, in ms. The server is stopped before it elapses.
@@ -26,6 +26,9 @@ const PAUSE_MS: &str = "600000";
 /// the old server. This is short because the leader can hold only a limited amount of uncommitted
 /// data, and then stops replicating.
 const UNCOMMITTED: Duration = Duration::from_millis(40);
+/// When the operator extends the pause after a takeover of unknown outcome. The shard's own pause
+/// lasts 10 seconds.
+const UNDECIDED: Duration = Duration::from_secs(7);
 /// Number of rapid consecutive checks of the replication offset.
 const LOOKS: usize = 20;
 
@@ -178,6 +181,7 @@ impl Operator {
             rng.below(self.world.plan.chaos_us / 2),
         ))
         .await;
+        let mut holding = None;
         let switch = async || {
             if let Some(node) = leader(&self.clients, &self.layout).await {
                 if !self.world.chaos_over() && rng.chance(0.3) {
@@ -185,7 +189,11 @@ impl Operator {
                     self.world
                         .suffer_later(rng.below(40_000), Fault::Partition { side, us });
                 }
-                self.say(node, &["CLUSTER", "FAILOVER"]).await;
+                let sent_at = Instant::now();
+                let said = self.say(node, &["CLUSTER", "FAILOVER"]).await;
+                if holding.is_none() && (said.is_empty() || said.starts_with("-UNCERTAIN")) {
+                    holding = Some(spawn_local(self.clone().hold_pause(sent_at + UNDECIDED)));
+                }
             }
             let nodes = self.tell(self.old(), &["CLUSTER", "NODES"]).await;
             let has_lost =
@@ -193,8 +201,21 @@ impl Operator {
             nodes.is_some_and(|it| it.lines().any(has_lost))
         };
         let is_complete = self.complete("the shard has the slots", switch).await;
+        if let Some(holding) = holding {
+            holding.abort();
+            self.say(self.old(), &["CLIENT", "UNPAUSE"]).await;
+        }
         self.clients.use_outside(None);
         is_complete
+    }
+
+    /// Pauses the old primary's writes from `at` on. As `docs/guarantees.md` says, a shard that
+    /// fails during a takeover cannot extend its pause, so `holdfast migrate` does.
+    async fn hold_pause(self, at: Instant) {
+        sleep_until(at).await;
+        while self.pause().await.is_none() {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Sends a command to the shard's leader. Returns whether it succeeded.
