@@ -2,6 +2,7 @@
 
 use super::Next;
 use super::capacity::check_successor;
+use super::formation::loaded;
 use super::matching::{Matched, Wanted};
 use crate::cluster::Node;
 use crate::{Condition, NodeReport, Step};
@@ -98,6 +99,9 @@ fn join(matched: &Matched<'_>, wanted: &Wanted<'_>) -> Result<Next, String> {
             // Empty nodes may be the replacements for a shard that is down, not a new shard.
             absent.clone()?;
             matched.all_led()?;
+            // A loading node reports no shard, but an interrupted run may have told another node
+            // to join it. Two nodes that join each other have no shard left.
+            loaded(&wanted.shape.nodes, cluster)?;
         }
         let (_, primary) = wanted.primary(cluster)?;
         check_successor(matched.shape, node, primary)?;

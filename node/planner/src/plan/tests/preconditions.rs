@@ -68,6 +68,17 @@ fn a_voter_is_promoted_only_when_it_is_ready() {
 }
 
 #[test]
+fn a_new_shard_waits_until_its_nodes_have_loaded() {
+    let world = World::cluster(&TWO).with_empty("a3 b3").met("a3 b3");
+    let world = world.with("a3", |it| {
+        it.condition = Condition::Loading.into();
+        it.logs.clear();
+    });
+    let lines = plan(&declared(&[TWO[0], TWO[1], "a3 b3 w1"]), &world.observe());
+    assert_eq!(lines, ["wait: a3 is loading"]);
+}
+
+#[test]
 fn a_rolling_restart_waits_for_the_previous_voter() {
     // Five voters could spare a second one.
     let world = World::cluster(&["a1 b1 c1 d1 e1"]);
