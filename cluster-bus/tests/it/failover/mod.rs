@@ -377,6 +377,24 @@ fn manual_failover_starts_over_if_the_stream_is_lost() {
 }
 
 #[test]
+fn forced_failover_ends_if_a_full_sync_discards_the_data() {
+    let mut world = cluster(3, &[0], config);
+    assert!(world.write(0));
+    for n in [1, 2] {
+        world.kill(n);
+        world.restart(n);
+    }
+    world.run(500);
+    let now = world.now;
+    world.buses[3].fail_over(Failover::Force, now).unwrap();
+    world.run(300);
+    world.lagging.insert(3);
+    world.offsets[3] = 0;
+    world.run(6000);
+    world.agreed(0, 0);
+}
+
+#[test]
 fn manual_failover_repeats_a_request_that_was_lost_with_its_link() {
     let mut world = cluster(3, &[0], config);
     let now = world.now;
