@@ -99,10 +99,20 @@ impl Bus {
     /// time since the stream was last active, or `None` if it never was or the data has since been
     /// dropped.
     pub fn set_replica_state(&mut self, offset: u64, silent_ms: Option<u64>, now: Now) {
+        let had_copy = self.has_copy();
         self.set_offset(offset);
         self.source.heard_at = silent_ms.map(|ms| now.mono_ms.saturating_sub(ms));
+        if had_copy && !self.has_copy() {
+            self.note_data_discarded();
+        }
         // During a manual failover, the replica may just have caught up with its paused primary.
         self.todo.failover |= self.manual.is_under_way();
+    }
+
+    /// Returns whether this replica has data from its primary. The offset alone does not tell: a
+    /// primary with keys stays at offset 0 until it has something to send.
+    pub(super) fn has_copy(&self) -> bool {
+        self.my().offset != 0 || self.source.heard_at.is_some()
     }
 
     /// Sets whether the replica is replacing its data with its primary's RDB file. It is not
@@ -123,8 +133,7 @@ impl Bus {
     }
 
     /// Sets whether the replica is receiving its primary's replication stream. A manual failover
-    /// waits for this, because equal offsets imply equal data only on a live stream: a primary with
-    /// keys stays at offset 0 until it has something to send.
+    /// waits for this, because equal offsets imply equal data only on a live stream.
     ///
     /// The caller also passes `false` to delay a manual failover while clients would just have to
     /// wait for this node's disk afterwards.

@@ -99,8 +99,6 @@ pub(super) struct Manual {
     request: Option<Request>,
     /// On a replica: the paused primary's final replication offset.
     goal: Option<u64>,
-    /// On a replica: whether it had its primary's data when the failover was forced.
-    had_data: bool,
     /// On a primary: the replica that is to take over.
     candidate: Option<NodeId>,
     /// On a primary: whether writes are paused.
@@ -144,8 +142,7 @@ impl Bus {
         }
         self.end_manual_failover();
         self.manual.until = Some(now.mono_ms + self.cfg.manual_failover_timeout_ms);
-        let has_data = self.my().offset != 0;
-        if how != Failover::Agreed && !has_data && self.table.node(primary).offset != 0 {
+        if how != Failover::Agreed && !self.has_copy() && self.table.node(primary).offset != 0 {
             warn!("This replica has none of its primary's data. The failover will discard it.");
         }
         match how {
@@ -155,7 +152,6 @@ impl Bus {
             }
             Failover::Force => {
                 info!("Forced failover user request accepted.");
-                self.manual.had_data = has_data;
                 self.start_manual_failover();
             }
             Failover::Takeover => {
@@ -255,12 +251,8 @@ impl Bus {
     }
 
     /// On a replica: starts the election once it has caught up with the paused primary, and
-    /// abandons it if more writes arrive. Also abandons a forced one if the data is gone.
+    /// abandons it if more writes arrive.
     pub(super) fn check_caught_up(&mut self) {
-        if self.manual.had_data && self.my().offset == 0 {
-            warn!("Manual failover aborted: a full sync has discarded this replica's data.");
-            return self.forget_failovers();
-        }
         if !matches!(self.manual.request, Some(Request::Confirmed(_))) {
             return;
         }
@@ -344,6 +336,16 @@ impl Bus {
     fn end_manual_failover(&mut self) {
         self.todo.resume |= self.manual.candidate.is_some();
         self.manual = Manual::default();
+    }
+
+    /// Cancels any election or forced failover, because they began while this replica had data. An
+    /// agreed failover continues, since it waits for the primary's offset.
+    pub(super) fn note_data_discarded(&mut self) {
+        if self.manual.is_under_way() && self.manual.request.is_none() {
+            warn!("Manual failover aborted: a full sync has discarded this replica's data.");
+            self.end_manual_failover();
+        }
+        self.end_election();
     }
 
     /// Cancels any manual failover or election after a role change.

@@ -378,20 +378,51 @@ fn manual_failover_starts_over_if_the_stream_is_lost() {
 
 #[test]
 fn forced_failover_ends_if_a_full_sync_discards_the_data() {
-    let mut world = cluster(3, &[0], config);
-    assert!(world.write(0));
-    for n in [1, 2] {
-        world.kill(n);
-        world.restart(n);
+    // Without a write, the offset is 0 although the replica has a copy.
+    for writes in [1, 0] {
+        let mut world = cluster(3, &[0], config);
+        (0..writes).for_each(|_| assert!(world.write(0)));
+        for n in [1, 2] {
+            world.kill(n);
+            world.restart(n);
+        }
+        world.run(500);
+        let now = world.now;
+        world.buses[3].fail_over(Failover::Force, now).unwrap();
+        world.run(300);
+        world.discard_data(3);
+        world.run(6000);
+        world.agreed(0, 0);
     }
-    world.run(500);
-    let now = world.now;
-    world.buses[3].fail_over(Failover::Force, now).unwrap();
-    world.run(300);
-    world.lagging.insert(3);
-    world.offsets[3] = 0;
-    world.run(6000);
-    world.agreed(0, 0);
+}
+
+#[test]
+fn votes_do_not_count_once_a_full_sync_discards_the_data() {
+    let careless = |n| BusConfig {
+        replica_validity_factor: 0,
+        ..config(n)
+    };
+    let winning_epoch = |is_discarded: bool| {
+        let mut world = cluster(3, &[0], careless);
+        assert!(world.write(0));
+        world.run(500);
+        world.kill(0);
+        // The replica gets only one of the two votes that it needs.
+        world.cut.insert((2, 3));
+        while !seen(&world, 3, 0).failed {
+            world.run(100);
+        }
+        world.run(300);
+        assert!(world.buses[3].myself().replica);
+        if is_discarded {
+            world.discard_data(3);
+        }
+        world.cut.clear();
+        world.run(20_000);
+        assert_eq!(world.owner(1, 0), Some(3));
+        world.buses[3].myself().epoch
+    };
+    assert!(winning_epoch(true) > winning_epoch(false));
 }
 
 #[test]

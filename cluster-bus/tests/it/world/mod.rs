@@ -221,6 +221,12 @@ impl World {
         self.buses[n].set_replica_state(self.offsets[n], silent_ms, now);
     }
 
+    /// Simulates a full sync that flushes the data of replica `n` and then fails.
+    pub fn discard_data(&mut self, n: usize) {
+        self.lagging.insert(n);
+        (self.offsets[n], self.heard[n]) = (0, None);
+    }
+
     /// Simulates a client write. Returns `false` if the node is not a primary or its writes are
     /// paused.
     pub fn write(&mut self, n: usize) -> bool {
