@@ -99,9 +99,12 @@ fn join(matched: &Matched<'_>, wanted: &Wanted<'_>) -> Result<Next, String> {
             // Empty nodes may be the replacements for a shard that is down, not a new shard.
             absent.clone()?;
             matched.all_led()?;
-            // A loading node reports no shard, but an interrupted run may have told another node
-            // to join it. Two nodes that join each other have no shard left.
-            loaded(&wanted.shape.nodes, cluster)?;
+            if wanted.home.is_none_or(|home| home.log.members.len() == 1) {
+                // An interrupted run may have ordered a join that the reports do not show yet. Two
+                // nodes that join each other have no shard left.
+                loaded(&wanted.shape.nodes, cluster)?;
+                wanted.none_leaving()?;
+            }
         }
         let (_, primary) = wanted.primary(cluster)?;
         check_successor(matched.shape, node, primary)?;

@@ -79,6 +79,14 @@ fn a_new_shard_waits_until_its_nodes_have_loaded() {
 }
 
 #[test]
+fn a_new_shard_waits_for_a_join_of_an_interrupted_run() {
+    let world = World::cluster(&TWO).with_empty("a3 b3").met("a3 b3");
+    let world = world.with("b3", |it| it.is_leaving = true);
+    let next = next_step(&declared(&[TWO[0], TWO[1], "b3 a3 w1"]), &world.observe());
+    assert_eq!(next, Next::Wait("b3:6379 is changing its shard".into()));
+}
+
+#[test]
 fn a_rolling_restart_waits_for_the_previous_voter() {
     // Five voters could spare a second one.
     let world = World::cluster(&["a1 b1 c1 d1 e1"]);
