@@ -160,6 +160,14 @@ impl Jump {
     }
 }
 
+impl Gap {
+    /// Returns the possible real times of the reading that ends the gap, if the clock was ahead.
+    fn real_ms(&self) -> Range<u64> {
+        let start_ms = self.floor_ms.unwrap_or(self.from_ms).min(self.from_ms);
+        start_ms..self.until_ms
+    }
+}
+
 fn hull(a: [u64; 2], b: [u64; 2]) -> [u64; 2] {
     [a[0].min(b[0]), a[1].max(b[1])]
 }
@@ -371,12 +379,9 @@ impl Timeline {
     fn push(&mut self, mut jump: Jump) {
         if jump.shape == Shape::Back {
             let low_ms = jump.span_ms[0];
-            let around =
-                (self.gaps).extract_if(.., |it| (it.from_ms..it.until_ms).contains(&low_ms));
+            let around = (self.gaps).extract_if(.., |it| it.real_ms().contains(&low_ms));
             jump.doubt_ms = [
-                around.fold(low_ms, |ms, it| {
-                    ms.min(it.from_ms).min(it.floor_ms.unwrap_or(ms))
-                }),
+                around.fold(low_ms, |ms, it| ms.min(it.real_ms().start)),
                 self.time_ms,
             ];
             jump.span_ms[1] = self.time_ms;

@@ -353,9 +353,12 @@ fn a_clock_that_loses_time_during_an_outage_puts_the_outage_in_doubt() {
 
 #[test]
 fn a_record_with_a_wrong_time_may_precede_the_marker_before_it() {
-    let mut timeline = of_records(&[0]);
-    timeline.on_mark(1, ms(1));
-    timeline.on_record(2, ms(9000));
-    timeline.on_record(3, ms(2));
-    assert_eq!(doubts(&timeline), [[0, 9000]]);
+    // The second marker also overtakes the record that reveals the jump.
+    for marker in [1, 5] {
+        let mut timeline = of_records(&[0]);
+        timeline.on_mark(1, ms(marker));
+        timeline.on_record(2, ms(9000));
+        timeline.on_record(3, ms(2));
+        assert_eq!(doubts(&timeline), [[0, 9000]], "{marker}");
+    }
 }
