@@ -353,12 +353,12 @@ fn a_clock_that_loses_time_during_an_outage_puts_the_outage_in_doubt() {
 
 #[test]
 fn a_record_with_a_wrong_time_may_precede_the_marker_before_it() {
-    // The second marker also overtakes the record that reveals the jump.
-    for marker in [1, 5] {
+    // Five markers also overtake the record that reveals the jump.
+    for markers in [1, 5] {
         let mut timeline = of_records(&[0]);
-        timeline.on_mark(1, ms(marker));
+        (1..=markers).for_each(|second| timeline.on_mark(1, ms(second)));
         timeline.on_record(2, ms(9000));
         timeline.on_record(3, ms(2));
-        assert_eq!(doubts(&timeline), [[0, 9000]], "{marker}");
+        assert_eq!(doubts(&timeline), [[0, 9000]], "{markers}");
     }
 }
