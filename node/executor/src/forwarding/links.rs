@@ -32,7 +32,7 @@ use bytes::Bytes;
 use holdfast_ids::{NodeId, ShardRole};
 use holdfast_raft_log::GroupStatus;
 use holdfast_shard::receipts::TicketId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -248,6 +248,8 @@ pub(crate) struct Forwarding {
     /// The `Unblock` requests whose commands have not blocked yet: the command's number, and
     /// whether it gets an error.
     pub unblocks: BTreeMap<(LinkId, Session), (u64, bool)>,
+    /// The pings behind [suspects](super::suspects) that are still executing.
+    pub(super) held_pings: BTreeSet<(LinkId, Session)>,
     pub(super) ports: Ports,
     /// Whether the forwarding links ask for keyspace events.
     pub(super) asks_for_events: bool,

@@ -57,6 +57,7 @@ pub(super) fn on_recover(
 ) -> Result<(), Invalid> {
     let request = Recover::decode(rest)?;
     if super::suspects::is_still_executing(ex, link, session) {
+        ex.forwarding.held_pings.insert((link, session));
         return Ok(());
     }
     let is_permitted = ex.forwarding.may_name(&ex.access, link, &request.user);

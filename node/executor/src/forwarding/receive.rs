@@ -13,6 +13,7 @@ use super::proxy::turn::{on_feed_message, serve_feed_links};
 use super::proxy::wire::{self, Type};
 use super::receipts::{advance_recovery, on_recover};
 use super::scripts::on_script;
+use super::suspects::answer_held_pings;
 use super::watches::on_rewatch;
 use crate::connection::batch::{READS_MAX, Read};
 use crate::connection::forwarded_client::{LinkId, Session};
@@ -50,6 +51,7 @@ pub(crate) fn send_over_links(ex: &mut Executor) {
     let revoked = (ex.forwarding).review_proxy_logins(&ex.core, &ex.access);
     retry_unblocks(ex);
     advance_recovery(ex);
+    answer_held_pings(ex);
     let monitor_lines = ex.core.observer.take_monitor_lines();
     serve_feed_links(ex, &monitor_lines);
     if ex.core.settings.mode.is_durable_server() {

@@ -13,14 +13,14 @@
 //! [Light](is_light) commands become prime suspects only at their second strike, so that they do
 //! not queue in an ordinary failover. A blocking command loses its strikes with the ping's answer.
 
-use super::frames::NO_CLIENT;
+use super::frames::{NO_CLIENT, Recovered};
 use super::links::Forwarding;
 use super::outcomes::outcomes_of_strikes;
 use super::relay::{LaneId, lanes_of};
 use super::silence::put_ping;
-use crate::connection::State;
 use crate::connection::forward_queue::lane::{Blame, Lane};
 use crate::connection::forwarded_client::{LinkId, Session};
+use crate::connection::{Connection, State};
 use crate::core::Core;
 use crate::executor::Executor;
 use crate::table::Entry;
@@ -68,17 +68,38 @@ pub(super) fn screened_session(ping: Session) -> Option<Session> {
         .then_some(Session(ping.0 & !PING_BIT))
 }
 
+fn screened_client(ex: &Executor, link: LinkId, ping: Session) -> Option<&Connection> {
+    let id = ex
+        .forwarding
+        .forwarded_client(link, screened_session(ping)?)?;
+    ex.core.conns.get(id)
+}
+
 /// On the primary, returns whether a ping follows a command that continues in later turns. The ping
-/// then gets no answer, and the command's reply ends the turn.
+/// then waits for [`answer_held_pings`].
 pub(super) fn is_still_executing(ex: &Executor, link: LinkId, ping: Session) -> bool {
-    let id = screened_session(ping).and_then(|it| ex.forwarding.forwarded_client(link, it));
-    let client = id.and_then(|id| ex.core.conns.get(id));
-    client.is_some_and(|c| match c.state {
+    screened_client(ex, link, ping).is_some_and(|c| match c.state {
         State::Scripting | State::Logging(_) => true,
         State::Parked(ref it) if it.wait.is_for_tiering() => true,
         State::Parked(_) | State::Deferred(_) => ex.queries.is_busy(),
         State::Ready | State::Blocked(_) | State::ShuttingDown => false,
     })
+}
+
+/// Answers the pings whose clients have blocked, or have finished all their commands.
+pub(super) fn answer_held_pings(ex: &mut Executor) {
+    let is_at_rest = |c: &Connection| match c.state {
+        State::Blocked(_) => true,
+        State::Ready => c.input.is_empty(),
+        _ => false,
+    };
+    for (link, ping) in std::mem::take(&mut ex.forwarding.held_pings) {
+        if !screened_client(ex, link, ping).is_none_or(is_at_rest) {
+            ex.forwarding.held_pings.insert((link, ping));
+        } else if let Some(out) = ex.forwarding.forwarder_out(link) {
+            Recovered::Retry.put(out, ping);
+        }
+    }
 }
 
 /// Returns whether it is a lane's turn, and its prime suspects are unanswered.
