@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 /// One request of a client, and its outcome.
 pub struct Change {
     pub name: String,
+    pub machine: usize,
     pub is_ordered: bool,
     /// The word that replies contain while the right is granted.
     pub right: &'static str,
@@ -90,6 +91,7 @@ mod tests {
     fn a_revocation_must_stay_in_effect_and_in_order() {
         let change = |at: u64, right: &'static str, grants: bool, reply: &str| Change {
             name: at.to_string(),
+            machine: 0,
             is_ordered: true,
             right,
             grants,

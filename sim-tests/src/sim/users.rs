@@ -58,11 +58,18 @@ pub struct Workload<'a, M> {
 }
 
 impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
-    async fn change(&self, client: usize, reads: bool, rng: &mut Rng) -> Option<Change> {
+    /// Makes a change at the `wanted` machine, or at a random member.
+    async fn change(
+        &self,
+        client: usize,
+        wanted: Option<usize>,
+        reads: bool,
+        rng: &mut Rng,
+    ) -> Option<Change> {
         let wait_us = BEAT_US - self.world.now_us() % BEAT_US + rng.range(0, JITTER_US);
         sleep(Duration::from_micros(wait_us)).await;
         let (world, members) = (self.world, (self.members)());
-        let machine = *members.get(rng.index(members.len()))?;
+        let machine = wanted.or_else(|| members.get(rng.index(members.len())).copied())?;
         let is_ordered = world
             .machine(machine)
             .look(|it| it.has_closed_settings())
@@ -94,6 +101,7 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
         let is_acknowledged = first == "OK" && (self.members)().contains(&machine);
         Some(Change {
             name,
+            machine,
             is_ordered,
             right,
             grants,
@@ -114,10 +122,20 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
         Some(role.await??.epoch)
     }
 
+    /// Returns a member whose last acknowledged change was merged. If it had not joined then, its
+    /// next ordered change publishes that one.
+    fn unpublished(&self, changes: &[Change]) -> Option<usize> {
+        (self.members)().into_iter().find(|machine| {
+            let own = changes.iter().filter(|it| it.machine == *machine);
+            let last = own.filter_map(|it| Some((it.acknowledged_us?, it.is_ordered)));
+            last.max().is_some_and(|(_, is_ordered)| !is_ordered)
+        })
+    }
+
     async fn client(&self, client: usize, mut rng: Rng) -> Vec<Change> {
         let mut changes = Vec::new();
         while !self.world.chaos_over() {
-            changes.extend(self.change(client, rng.chance(0.5), &mut rng).await);
+            changes.extend(self.change(client, None, rng.chance(0.5), &mut rng).await);
         }
         changes
     }
@@ -130,10 +148,11 @@ impl<M: Fn() -> Vec<usize>> Workload<'_, M> {
         let mut verdict = Err("users cannot be changed after the faults".into());
         for _ in 0..ATTEMPTS_MAX {
             let takeovers = self.finalize().await.unwrap_or(0);
-            let Some(last) = self.change(CLIENT, true, &mut rng).await else {
+            let wanted = self.unpublished(&changes);
+            let Some(last) = self.change(CLIENT, wanted, true, &mut rng).await else {
                 continue;
             };
-            let is_final = last.is_ordered && last.acknowledged_us.is_some();
+            let is_final = wanted.is_none() && last.is_ordered && last.acknowledged_us.is_some();
             let count = last.patterns().len() as u64;
             changes.push(last);
             if is_final {

@@ -30,7 +30,7 @@ use crate::settings::Env;
 use file::SettingsFile;
 use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{RefreshConfig, RestoreSettings, SetSettingsStanding};
-use holdfast_executor::settings::{Digest, Feed, Map, Standing};
+use holdfast_executor::settings::{Arrival, Digest, Feed, Map, Standing};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::{Group, RaftServer, spawn};
 use holdfast_shard::finalized::Finalized;
@@ -198,7 +198,11 @@ impl Replicator {
         let standing = Standing {
             me: view.me,
             is_attached,
-            arrival: view.arrival,
+            // Any node of a durable server publishes its early changes, as in a merged map.
+            arrival: match self.is_cluster() {
+                true => view.arrival,
+                false => Arrival::Founder,
+            },
             first_shard: self.first_shard(),
             has_caught_up: self.progress().has_caught_up,
             others,

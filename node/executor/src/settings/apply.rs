@@ -62,7 +62,8 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
         None if !old.is_ordered() => merged::receive(ex, &map),
         Some(order) if copies::accepts(ex, order) => {
             is_applied = drafts::settle(ex, &map);
-            copies::replace(&mut ex.shared_settings, map)
+            let is_server = ex.core.settings.mode.is_durable_server();
+            copies::replace(&mut ex.shared_settings, map, is_server)
         }
         _ => return,
     };

@@ -18,7 +18,7 @@ pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
 }
 
 /// Makes `map` this node's copy. Returns the keys that have to be applied.
-pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
+pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) -> Vec<Vec<u8>> {
     let own = &shared.state.map;
     let may_miss_deletions = own.is_ordered()
         && own.is_far_behind(&map)
@@ -26,8 +26,13 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
     let state = &mut shared.state;
     let old = std::mem::replace(&mut state.map, map);
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
-    // Without a horizon, the map has never had the keys that it lacks.
-    let is_joining = lineage(&old) != lineage(&state.map) && state.map.horizon().is_none();
+    // A merged map that another node has seen has that node's key.
+    let was_private = !old.is_ordered() && old.node_keys().count() <= 1;
+    // In either case, the new map has never had the keys that it lacks.
+    let is_joining =
+        lineage(&old) != lineage(&state.map) && (was_private || state.map.horizon().is_none());
+    // A server takes over a node's own changes, but not those of the node's previous system.
+    state.is_early_local |= is_server && is_joining && !was_private;
     if old.is_ordered() && !old.is_blank() && lineage(&old) != lineage(&state.map) {
         tracing::warn!(
             "The owner of slot 0 comes from another cluster, whose users and settings now apply. \
@@ -57,4 +62,49 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map) -> Vec<Vec<u8>> {
         }
     }
     keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::map::user_key;
+    use super::*;
+
+    fn ordered(lineage: u64) -> Map {
+        let mut map = Map::default();
+        map.set_order(Order {
+            lineage,
+            epoch: 1,
+            shard: Default::default(),
+            revision: 1,
+            id: 0,
+        });
+        map
+    }
+
+    /// Returns whether a server's node keeps a user of its map `old`, and whether only for itself.
+    fn join(mut old: Map, new: Map) -> (bool, bool) {
+        let (mut shared, key) = (SharedSettings::default(), user_key(b"app"));
+        let entry = || Entry::unversioned(Some(b"on".into()));
+        old.put(key.clone(), entry());
+        shared.state.files.put(key.clone(), entry());
+        shared.state.map = old;
+        replace(&mut shared, new, true);
+        let state = &shared.state;
+        (state.early.value(&key).is_some(), state.is_early_local)
+    }
+
+    #[test]
+    fn a_joining_node_publishes_only_the_changes_that_it_made_alone() {
+        let mut forgetful = ordered(1);
+        (0..2).for_each(|_| forgetful.forget_deletions(&Map::default()));
+        let mut merged = Map::default();
+        for login in ["node a", "node b"] {
+            merged.put(login.into(), Entry::unversioned(Some(b"hash".into())));
+        }
+        assert_eq!(join(Map::default(), ordered(1)), (true, false));
+        assert_eq!(join(Map::default(), forgetful.clone()), (true, false));
+        assert_eq!(join(ordered(2), ordered(1)), (true, true));
+        assert_eq!(join(merged.clone(), ordered(1)), (true, true));
+        assert_eq!(join(merged, forgetful), (false, false));
+    }
 }

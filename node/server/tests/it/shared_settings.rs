@@ -371,6 +371,22 @@ fn changes_before_joining_are_saved_and_only_the_founder_publishes_them() {
 }
 
 #[test]
+fn a_new_node_of_a_server_publishes_its_changes_from_before_joining() {
+    let (mut cluster, all @ [a, b, witness]) = Cluster::durable_server();
+    check(&cluster, &[a], "ACL SETUSER old on >kept", "OK");
+    wait(&mut cluster, &all, "AUTH old kept", "OK");
+    all.iter().for_each(|node| cluster.kill(*node));
+    cluster.wipe(witness);
+    cluster.spawn(witness);
+    wait(&mut cluster, &[witness], "ACL SETUSER new on >pw", "OK");
+    check(&cluster, &[witness], "ACL SETUSER old on >early", "OK");
+    [a, b].iter().for_each(|node| cluster.spawn(*node));
+    wait(&mut cluster, &all, "AUTH new pw", "OK");
+    check(&cluster, &all, "AUTH old early", "WRONGPASS");
+    check(&cluster, &all, "AUTH old kept", "OK");
+}
+
+#[test]
 fn a_reset_keeps_the_changes_from_before_joining() {
     let mut cluster = Cluster::new();
     let node = [cluster.add_node(&["durability quorum"])];
