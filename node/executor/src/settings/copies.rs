@@ -3,6 +3,10 @@
 use super::{Entry, Map, Order, SharedSettings, Subject, local_users};
 use crate::executor::Executor;
 
+/// A node that has not joined counts versions from 0. Later ones are at least the Unix time in
+/// milliseconds.
+const EARLY_VERSIONS: u64 = 1 << 32;
+
 /// Returns whether a map at `new` supersedes this node's.
 pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
     let SharedSettings {
@@ -17,6 +21,18 @@ pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
     }
 }
 
+/// Returns whether `map` has only changes from before its node joined, which no other node has seen.
+fn is_private(map: &Map) -> bool {
+    let is_early = |key: &Vec<u8>| match Subject::of(key) {
+        Subject::User(_) | Subject::Directive => {
+            map.get(key).is_some_and(|it| it.version < EARLY_VERSIONS)
+        }
+        _ => true,
+    };
+    // An exchange adds the other node's key.
+    !map.is_ordered() && map.node_keys().count() <= 1 && map.keys().all(is_early)
+}
+
 /// Makes `map` this node's copy. Returns the keys that have to be applied.
 pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) -> Vec<Vec<u8>> {
     let own = &shared.state.map;
@@ -26,8 +42,7 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
     let state = &mut shared.state;
     let old = std::mem::replace(&mut state.map, map);
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
-    // A merged map that another node has seen has that node's key.
-    let was_private = !old.is_ordered() && old.node_keys().count() <= 1;
+    let was_private = is_private(&old);
     // In either case, the new map has never had the keys that it lacks.
     let is_joining =
         lineage(&old) != lineage(&state.map) && (was_private || state.map.horizon().is_none());
@@ -103,6 +118,14 @@ mod tests {
         }
         assert_eq!(join(Map::default(), ordered(1)), (true, false));
         assert_eq!(join(Map::default(), forgetful.clone()), (true, false));
+        // The map of a lone member, fetched for a join that was never completed.
+        let mut fetched = Map::default();
+        let entry = Entry {
+            version: 1_700_000_000_000,
+            ..Entry::default()
+        };
+        fetched.put(user_key(b"app"), entry);
+        assert_eq!(join(fetched, forgetful.clone()), (false, false));
         assert_eq!(join(ordered(2), ordered(1)), (true, true));
         assert_eq!(join(merged.clone(), ordered(1)), (true, true));
         assert_eq!(join(merged, forgetful), (false, false));
