@@ -319,6 +319,25 @@ fn follows_a_shard_from_its_addition_to_its_removal() {
 }
 
 #[test]
+fn an_archiver_returns_the_memory_of_a_burst() {
+    let (cluster, [node]) = shards(&["durability quorum"]);
+    let archive = Archive::new(&cluster, "archive");
+    let mut archiver = archive.follow(cluster.port(node), "");
+    archiver.wait_for(RESTORABLE);
+    let resident_kib = |archiver: &Archiver| -> usize {
+        let status = fs::read_to_string(format!("/proc/{}/status", archiver.child.id())).unwrap();
+        let mut words = status.split_whitespace().skip_while(|it| *it != "RssAnon:");
+        words.nth(1).unwrap().parse().unwrap()
+    };
+    let idle_kib = resident_kib(&archiver);
+    let mut client = cluster.client(node);
+    client.ok(&format!("SET key {}", "x".repeat(10 << 20)));
+    client.ok("SET key small");
+    archiver.catch_up(client);
+    archiver.wait(|it| resident_kib(it) < idle_kib + (5 << 10));
+}
+
+#[test]
 fn follows_a_server_that_becomes_a_cluster() {
     let mut cluster = Cluster::new().common(DEBUG);
     let old = cluster.add_node(&["cluster-enabled no", "durability quorum"]);

@@ -94,6 +94,8 @@ impl Connection {
             match parsed.map_err(|error| ClientError::Garbled(error.to_string()))? {
                 Some((reply, taken)) => {
                     self.received.drain(..taken);
+                    // Keep the room for a large reply only while such replies follow each other.
+                    self.received.shrink_to(2 * taken.max(READ_BYTES_MAX));
                     return Ok(reply);
                 }
                 None if self.received.len() >= self.reply_bytes_max => {

@@ -8,6 +8,7 @@ use super::settings::SettingsCopier;
 use super::source::{Source, Topology};
 use super::workers::Workers;
 use holdfast_archive::{Error as ArchiveError, Kind, Writer, format_time};
+use holdfast_heap::Slabs;
 use std::thread;
 use std::time::Duration;
 
@@ -99,6 +100,7 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
                 }
                 session.stop.is_set()
             });
+            release_idle_memory();
         }
         if has_started && let Ok(topology) = observe(session, &mut source) {
             settings.update(session, &topology);
@@ -107,6 +109,13 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
             log("WARNING stopping before the end of every shard's log");
         }
     });
+}
+
+/// Returns the memory that has been free since the previous call to the OS. The allocator does not do
+/// that by itself, so the process would stay at the size of its largest burst.
+fn release_idle_memory() {
+    holdfast_heap::age(&mut Slabs::default());
+    while holdfast_heap::release_step() {}
 }
 
 /// Logs each new start of the continuous backup, and the gap before it, whatever its cause.
