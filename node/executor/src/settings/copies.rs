@@ -43,7 +43,7 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
     let old = std::mem::replace(&mut state.map, map);
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
     let was_private = is_private(&old);
-    // In either case, the new map has never had the keys that it lacks.
+    // The new map cannot have deleted a key that was private, or any key if it has no horizon.
     let is_joining =
         lineage(&old) != lineage(&state.map) && (was_private || state.map.horizon().is_none());
     // A server takes over a node's own changes, but not those of the node's previous system.

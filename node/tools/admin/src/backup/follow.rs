@@ -111,8 +111,8 @@ fn follow(session: &Session, options: &Options, mut source: Source) {
     });
 }
 
-/// Returns the memory that has been free since the previous call to the OS. The allocator does not do
-/// that by itself, so the process would stay at the size of its largest burst.
+/// Returns memory to the OS if it has been free since the previous call. The allocator releases idle
+/// memory only on request.
 fn release_idle_memory() {
     holdfast_heap::age(&mut Slabs::default());
     while holdfast_heap::release_step() {}
