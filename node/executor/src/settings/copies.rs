@@ -1,7 +1,8 @@
 //! Replaces this node's copy of the [ordered](super::order) map with a later one.
 
-use super::{Entry, Map, Order, SharedSettings, Subject, local_users};
+use super::{Entry, Map, Order, SharedSettings, Subject, local_users, node_login};
 use crate::executor::Executor;
+use holdfast_ids::NodeId;
 
 /// A node that has not joined counts versions from 0. Later ones are at least the Unix time in
 /// milliseconds.
@@ -21,8 +22,8 @@ pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
     }
 }
 
-/// Returns whether `map` has only changes from before its node joined, which no other node has seen.
-fn is_private(map: &Map) -> bool {
+/// Returns whether `map` has only changes from before node `me` joined, which no other node has seen.
+fn is_private(map: &Map, me: NodeId) -> bool {
     let is_early = |key: &Vec<u8>| match Subject::of(key) {
         Subject::User(_) | Subject::Directive => {
             map.get(key).is_some_and(|it| it.version < EARLY_VERSIONS)
@@ -30,7 +31,8 @@ fn is_private(map: &Map) -> bool {
         _ => true,
     };
     // An exchange adds the other node's key.
-    !map.is_ordered() && map.node_keys().count() <= 1 && map.keys().all(is_early)
+    let login = node_login(me).into_bytes();
+    !map.is_ordered() && map.node_keys().all(|it| *it.0 == login) && map.keys().all(is_early)
 }
 
 /// Makes `map` this node's copy. Returns the keys that have to be applied.
@@ -42,7 +44,7 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
     let state = &mut shared.state;
     let old = std::mem::replace(&mut state.map, map);
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
-    let was_private = is_private(&old);
+    let was_private = is_private(&old, shared.standing.me);
     // The new map cannot have deleted a key that was private, or any key if it has no horizon.
     let is_joining =
         lineage(&old) != lineage(&state.map) && (was_private || state.map.horizon().is_none());
@@ -112,10 +114,14 @@ mod tests {
     fn a_joining_node_publishes_only_the_changes_that_it_made_alone() {
         let mut forgetful = ordered(1);
         (0..2).for_each(|_| forgetful.forget_deletions(&Map::default()));
-        let mut merged = Map::default();
-        for login in ["node a", "node b"] {
-            merged.put(login.into(), Entry::unversioned(Some(b"hash".into())));
-        }
+        let with_key_of = |login: &str| {
+            let mut map = Map::default();
+            map.put(login.into(), Entry::unversioned(Some(b"hash".into())));
+            map
+        };
+        let merged = with_key_of("node other");
+        let attached = with_key_of(&node_login(SharedSettings::default().standing.me));
+        assert_eq!(join(attached, forgetful.clone()), (true, false));
         assert_eq!(join(Map::default(), ordered(1)), (true, false));
         assert_eq!(join(Map::default(), forgetful.clone()), (true, false));
         // The map of a lone member, fetched for a join that was never completed.
