@@ -2,11 +2,6 @@
 
 use super::{Entry, Map, Order, SharedSettings, Subject, local_users, node_login};
 use crate::executor::Executor;
-use holdfast_ids::NodeId;
-
-/// A node that has not joined counts versions from 0. Later ones are at least the Unix time in
-/// milliseconds.
-const EARLY_VERSIONS: u64 = 1 << 32;
 
 /// Returns whether a map at `new` supersedes this node's.
 pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
@@ -22,19 +17,6 @@ pub(super) fn accepts(ex: &Executor, new: Order) -> bool {
     }
 }
 
-/// Returns whether `map` has only changes from before node `me` joined, which no other node has seen.
-fn is_private(map: &Map, me: NodeId) -> bool {
-    let is_early = |key: &Vec<u8>| match Subject::of(key) {
-        Subject::User(_) | Subject::Directive => {
-            map.get(key).is_some_and(|it| it.version < EARLY_VERSIONS)
-        }
-        _ => true,
-    };
-    // An exchange adds the other node's key.
-    let login = node_login(me).into_bytes();
-    !map.is_ordered() && map.node_keys().all(|it| *it.0 == login) && map.keys().all(is_early)
-}
-
 /// Makes `map` this node's copy. Returns the keys that have to be applied.
 pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) -> Vec<Vec<u8>> {
     let own = &shared.state.map;
@@ -44,13 +26,11 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
     let state = &mut shared.state;
     let old = std::mem::replace(&mut state.map, map);
     let lineage = |map: &Map| map.order().map(|it| it.lineage);
-    let was_private = is_private(&old, shared.standing.me);
-    // The new map cannot have deleted a key that was private, or any key if it has no horizon.
-    let is_joining =
-        lineage(&old) != lineage(&state.map) && (was_private || state.map.horizon().is_none());
-    // A server takes over a node's own changes, but not those of the node's previous system.
-    state.is_early_local |= is_server && is_joining && !was_private;
-    if old.is_ordered() && !old.is_blank() && lineage(&old) != lineage(&state.map) {
+    let is_joining = lineage(&old) != lineage(&state.map);
+    // An exchange adds the other node's key.
+    let login = node_login(shared.standing.me).into_bytes();
+    let was_private = old.node_keys().all(|it| *it.0 == login);
+    if old.is_ordered() && !old.is_blank() && is_joining {
         tracing::warn!(
             "The owner of slot 0 comes from another cluster, whose users and settings now apply. \
              Check ACL LIST on each node"
@@ -63,8 +43,13 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
     }
     let keys = state.map.differences(&old);
     for key in keys.iter().filter(|key| state.map.get(key).is_none()) {
+        let is_own = !old.is_ordered() && state.settled.get(key).is_some();
+        // A map with a horizon may have forgotten the deletion of any key that it has ever had.
+        let is_new = state.map.horizon().is_none() || is_own && was_private;
         match Subject::of(key) {
-            Subject::User(_) | Subject::Directive if is_joining => {
+            Subject::User(_) | Subject::Directive if is_joining && is_new => {
+                // A server takes over a node's own changes, but not those of its previous system.
+                state.is_early_local |= is_server && !is_own;
                 state
                     .early
                     .put(key.clone(), Entry::unversioned(old.effective(key)));
@@ -99,41 +84,43 @@ mod tests {
     }
 
     /// Returns whether a server's node keeps a user of its map `old`, and whether only for itself.
-    fn join(mut old: Map, new: Map) -> (bool, bool) {
+    fn join(mut old: Map, is_own: bool, new: &Map) -> (bool, bool) {
         let (mut shared, key) = (SharedSettings::default(), user_key(b"app"));
         let entry = || Entry::unversioned(Some(b"on".into()));
         old.put(key.clone(), entry());
         shared.state.files.put(key.clone(), entry());
         shared.state.map = old;
-        replace(&mut shared, new, true);
+        if is_own {
+            shared.state.mark_settled(&key, None);
+        }
+        replace(&mut shared, new.clone(), true);
         let state = &shared.state;
         (state.early.value(&key).is_some(), state.is_early_local)
     }
 
     #[test]
     fn a_joining_node_publishes_only_the_changes_that_it_made_alone() {
-        let mut forgetful = ordered(1);
+        let (published, local, dropped) = ((true, false), (true, true), (false, false));
+        let (complete, mut forgetful) = (ordered(1), ordered(1));
         (0..2).for_each(|_| forgetful.forget_deletions(&Map::default()));
         let with_key_of = |login: &str| {
             let mut map = Map::default();
             map.put(login.into(), Entry::unversioned(Some(b"hash".into())));
             map
         };
-        let merged = with_key_of("node other");
         let attached = with_key_of(&node_login(SharedSettings::default().standing.me));
-        assert_eq!(join(attached, forgetful.clone()), (true, false));
-        assert_eq!(join(Map::default(), ordered(1)), (true, false));
-        assert_eq!(join(Map::default(), forgetful.clone()), (true, false));
-        // The map of a lone member, fetched for a join that was never completed.
-        let mut fetched = Map::default();
-        let entry = Entry {
-            version: 1_700_000_000_000,
-            ..Entry::default()
-        };
-        fetched.put(user_key(b"app"), entry);
-        assert_eq!(join(fetched, forgetful.clone()), (false, false));
-        assert_eq!(join(ordered(2), ordered(1)), (true, true));
-        assert_eq!(join(merged.clone(), ordered(1)), (true, true));
-        assert_eq!(join(merged, forgetful), (false, false));
+        for alone in [Map::default(), attached] {
+            assert_eq!(join(alone.clone(), true, &complete), published);
+            assert_eq!(join(alone, true, &forgetful), published);
+        }
+        let merged = with_key_of("node other");
+        assert_eq!(join(merged.clone(), true, &complete), published);
+        assert_eq!(join(merged.clone(), true, &forgetful), dropped);
+        // A founder has no key until a second node has joined.
+        for fetched in [Map::default(), merged] {
+            assert_eq!(join(fetched.clone(), false, &complete), local);
+            assert_eq!(join(fetched, false, &forgetful), dropped);
+        }
+        assert_eq!(join(ordered(2), true, &complete), local);
     }
 }

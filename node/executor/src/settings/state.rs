@@ -127,13 +127,18 @@ impl State {
         {
             self.map.merge(std::mem::take(&mut self.early));
         }
-        for key in early.keys().filter(|key| self.map.get(key).is_some()) {
-            let value = early
-                .value(key)
-                .filter(|_| Subject::of(key) == Subject::Directive);
-            self.settled
-                .put(key.clone(), Entry::unversioned(value.cloned()));
+        for key in early.keys() {
+            if self.map.get(key).is_some() {
+                self.mark_settled(key, early.value(key));
+            }
         }
+    }
+
+    /// Records that this node gave `key` the `value` before it joined, and that `map` has the key.
+    pub(super) fn mark_settled(&mut self, key: &[u8], value: Option<&Vec<u8>>) {
+        let value = value.filter(|_| Subject::of(key) == Subject::Directive);
+        self.settled
+            .put(key.to_vec(), Entry::unversioned(value.cloned()));
     }
 
     /// Discards the cluster's settings, except those that this node had before it joined. Such a

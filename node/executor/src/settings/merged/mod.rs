@@ -98,6 +98,7 @@ pub(super) fn compact(shared: &mut SharedSettings, is_convenient: bool) {
     if !map.is_closed() && shared.sizes.needs_compaction(map, is_convenient) {
         let old = map.clone();
         map.compact();
+        shared.state.settled.retain(|key| map.get(key).is_some());
         shared.keep_needed_tombstones(&old);
     }
 }
@@ -126,10 +127,12 @@ pub(super) fn record(ex: &mut Executor, key: Vec<u8>, mut entry: Entry) {
     } = &mut ex.shared_settings;
     if standing.is_attached {
         entry.version = ex.core.now.unix_ms();
-    }
-    match standing.is_attached || ex.core.settings.mode.is_durable_server() {
-        true => state.map.put(key, entry),
-        false => state.early.put(key, entry),
+        state.map.put(key, entry);
+    } else if ex.core.settings.mode.is_durable_server() {
+        state.mark_settled(&key, entry.value.as_ref());
+        state.map.put(key, entry);
+    } else {
+        state.early.put(key, entry);
     }
 }
 
