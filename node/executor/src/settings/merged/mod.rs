@@ -98,8 +98,9 @@ pub(super) fn compact(shared: &mut SharedSettings, is_convenient: bool) {
     if !map.is_closed() && shared.sizes.needs_compaction(map, is_convenient) {
         let old = map.clone();
         map.compact();
-        shared.state.settled.retain(|key| map.get(key).is_some());
         shared.keep_needed_tombstones(&old);
+        let state = &mut shared.state;
+        state.settled.retain(|key| state.map.get(key).is_some());
     }
 }
 
