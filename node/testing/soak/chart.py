@@ -16,6 +16,7 @@ TITLES = {
     "lag_s": "Lag of the standby (s)",
     "checker_mib": "Resident memory of the test itself (MiB)",
     "probe_ms": "A synced write outside the cluster (ms)",
+    "cpu_probe_ms": "CPU time of a fixed computation (ms)",
 }
 COLORS = (
     *("#16b", "#8be", "#077", "#d50", "#fb6", "#a22", "#74b", "#d8c", "#492"),

@@ -83,6 +83,22 @@ def _lag(nodes: Iterable[Process]) -> Iterator[Row]:
         yield "lag_s", "standby", max(lags)
 
 
+def _roles(nodes: Iterable[Process]) -> Iterator[Row]:
+    """Yields a number for each node that responds: 1 for a primary, plus 2 at a standby site."""
+    for node in nodes:
+        with suppress(OSError, Failure):
+            is_primary = node.info("replication", INFO_TIMEOUT_S).get("role") == "master"
+            site = node.info("durability", INFO_TIMEOUT_S).get("standby_role", "source")
+            yield "role", node.name, is_primary + 2 * (site != "source")
+
+
+def _cpu_probe_ms() -> float:
+    """Returns the CPU time of a fixed computation, which rises when a shared host is busy."""
+    started = time.thread_time()
+    sum(it * it for it in range(20_000))
+    return (time.thread_time() - started) * 1000
+
+
 def _probe_ms(path: Path) -> float:
     """Times a synced write, which depends on the machine's disk and scheduler but on no server."""
     with path.open("wb", buffering=0) as file:
@@ -102,11 +118,13 @@ def record(path: Path, cluster: Cluster, traffic: Traffic, pace: Pace) -> None:
             seconds = round(time.monotonic() - started, 1)
             rows: list[Row] = [("operations", "clients", pace.operations)]
             rows += (row for process in cluster.processes for row in _resources(process))
+            rows += _roles(cluster.data_nodes)
             rows.append(("checker_mib", "soak", resident_bytes(os.getpid()) / MIB))
             if cluster.setup.has_standby:
                 rows += _lag(cluster.data_nodes)
             rows += _latencies(traffic)
             rows.append(("probe_ms", "machine", _probe_ms(path.with_name("probe"))))
+            rows.append(("cpu_probe_ms", "machine", _cpu_probe_ms()))
             writer.writerows((seconds, metric, it, round(value, 3)) for metric, it, value in rows)
             file.flush()
 

@@ -15,7 +15,7 @@ def run(end_s=2 * HOUR, **curves):
     flat = dict.fromkeys([*ALLOWANCES, "restarts"], lambda _: 30)
     times = range(5, end_s + 1, 5)
     return {
-        metric: {"machine" if metric == "probe_ms" else "node": [(t, curve(t)) for t in times]}
+        metric: {"machine" if "probe" in metric else "node": [(t, curve(t)) for t in times]}
         for metric, curve in (flat | curves).items()
     }
 
@@ -48,6 +48,20 @@ class GrowthTest(unittest.TestCase):
     def test_a_slower_machine_puts_only_latency_in_doubt(self):
         self.expect(Verdict.INCONCLUSIVE, probe_ms=steep, median_ms=steep)
         self.expect(Verdict.FAILED, probe_ms=steep, median_ms=steep, memory_mib=steep)
+        self.expect(Verdict.INCONCLUSIVE, cpu_probe_ms=lambda t: 2 + (t > 4000), median_ms=steep)
+        self.expect(Verdict.FAILED, cpu_probe_ms=lambda _: 2, median_ms=steep)
+
+    def test_descriptors_are_compared_in_the_same_role(self):
+        def role(t):
+            return t > 5300 or t % 900 < 450
+
+        def descriptors(t):
+            return 42 + 8 * role(t)
+
+        self.expect(Verdict.FAILED, descriptors=descriptors)
+        self.expect(Verdict.PASSED, role=role, descriptors=descriptors)
+        self.expect(Verdict.FAILED, role=role, descriptors=lambda t: descriptors(t) + t // 500)
+        self.expect(Verdict.FAILED, role=lambda t: t > 4000, descriptors=steep)
 
     def test_a_short_run_does_not_pass(self):
         self.expect(Verdict.INCONCLUSIVE, end_s=1200)
