@@ -12,7 +12,8 @@ port plus 10000 for the cluster bus, and normally plus 3000 for the status page.
 const SERVER_DETAILS: &str = "\
 Starts two data nodes and a witness, which clients use as one server without a cluster, and keeps \
 them running until Ctrl-C. An acknowledged write is on two disks. A second run with the same --dir \
-restarts the same server with its data.";
+restarts the same server with its data. Each node also listens on its port plus 10000 for the \
+other nodes, plus 20000 for Sentinel clients, and normally plus 3000 for the status page.";
 
 /// The kind of deployment to start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
