@@ -58,6 +58,7 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
     let old = ex.shared_settings.state.map.clone();
     let (is_far_behind, mut is_applied) = (old.is_far_behind(&map), false);
     let backdated_ms = ex.shared_settings.drafts.backdating_of(&map);
+    let unshared = ex.shared_settings.state.unshared_changes(&map);
     let keys = match map.order() {
         None if !old.is_ordered() => merged::receive(ex, &map),
         Some(order) if copies::accepts(ex, order) => {
@@ -67,6 +68,12 @@ pub(crate) fn merge_settings(ex: &mut Executor, Received { map, ages }: Received
         }
         _ => return,
     };
+    if !is_applied {
+        for key in ex.shared_settings.state.overridden(&unshared) {
+            let key = String::from_utf8_lossy(key);
+            warn!("The other nodes' users and settings override this node's change of '{key}'");
+        }
+    }
     let (shared, now_ms) = (&mut ex.shared_settings, ex.core.now.mono_ms() as i64);
     let new = &shared.state.map;
     let mut changed: BTreeMap<Vec<u8>, News> = BTreeMap::new();

@@ -41,7 +41,7 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
              deleted user that only its own files declare. Check ACL LIST"
         );
     }
-    let keys = state.map.differences(&old);
+    let (keys, was_local) = (state.map.differences(&old), state.is_early_local);
     for key in keys.iter().filter(|key| state.map.get(key).is_none()) {
         let is_own = !old.is_ordered() && state.settled.get(key).is_some();
         // A map with a horizon may have forgotten the deletion of any key that it has ever had.
@@ -62,6 +62,12 @@ pub(super) fn replace(shared: &mut SharedSettings, map: Map, is_server: bool) ->
             Subject::User(name) if name != b"default" => state.files.remove(key),
             _ => {}
         }
+    }
+    if state.is_early_local && !was_local {
+        tracing::warn!(
+            "The users and settings that this node had before it joined apply only to it. \
+             Repeat the commands that all nodes need"
+        );
     }
     keys
 }
@@ -122,5 +128,30 @@ mod tests {
             assert_eq!(join(fetched, false, &forgetful), dropped);
         }
         assert_eq!(join(ordered(2), true, &complete), local);
+    }
+
+    #[test]
+    fn a_joining_node_reports_only_the_changes_that_lose_their_effect() {
+        let entry = |value: &str| Entry::unversioned(Some(value.into()));
+        let (mut shared, mut new) = (SharedSettings::default(), ordered(1));
+        for (name, theirs) in [("kept", None), ("equal", Some("on")), ("lost", Some("off"))] {
+            let [early, settled] = ["early", "settled"].map(|it| format!("user {it}-{name}"));
+            shared.state.early.put(early.clone().into(), entry("on"));
+            shared.state.map.put(settled.clone().into(), entry("on"));
+            shared.state.mark_settled(settled.as_bytes(), None);
+            if let Some(value) = theirs {
+                new.put(early.into(), entry(value));
+                new.put(settled.into(), entry(value));
+            }
+        }
+        let unshared = shared.state.unshared_changes(&new);
+        replace(&mut shared, new, true);
+        assert_eq!(
+            shared.state.overridden(&unshared),
+            [b"user early-lost".as_slice(), b"user settled-lost"]
+        );
+        // A later change of a shared key is an ordinary one.
+        let unshared = shared.state.unshared_changes(&ordered(1));
+        assert!(unshared.get(b"user settled-equal").is_none());
     }
 }

@@ -111,6 +111,23 @@ impl State {
         self.map.get(key).is_some() || !self.is_early_local && self.early.get(key).is_some()
     }
 
+    /// Returns the changes from before this node joined that the arrival of `new` can override.
+    pub(super) fn unshared_changes(&self, new: &Map) -> Map {
+        let mut changes = self.early.clone();
+        if new.is_ordered() && !self.map.is_ordered() {
+            for key in self.settled.keys() {
+                changes.put(key.clone(), Entry::unversioned(self.value(key)));
+            }
+        }
+        changes
+    }
+
+    /// Returns the keys of the `changes` that are not in effect.
+    pub(super) fn overridden<'a>(&self, changes: &'a Map) -> Vec<&'a Vec<u8>> {
+        let is_overridden = |key: &&Vec<u8>| self.value(key).as_ref() != changes.value(key);
+        changes.keys().filter(is_overridden).collect()
+    }
+
     /// Drops the early changes that the map supersedes. A founder publishes the rest, with versions
     /// below those of all regular changes. Other nodes must not, because any entry would override
     /// the values that an existing cluster has in its files.
