@@ -8,8 +8,8 @@ use crate::decode::{Decoded, Decoder, Input, Stop, TOO_LONG};
 use crate::draft::{Draft, Packer};
 use crate::encode;
 use crate::format::{
-    DIVERGED_TYPES, REDIS_VERSIONS, RdbVersion, crc64, is_decodable, kind, op, readable,
-    unsupported_type,
+    DIVERGED_TYPES, NEWEST_VERSION, REDIS_VERSIONS, RdbVersion, crc64, is_decodable, kind, op,
+    readable, unsupported_type,
 };
 use crate::reader::STRING_BYTES_MAX;
 use crate::skip::Skipper;
@@ -267,6 +267,25 @@ impl ValueCodec for DumpCodec {
 
     fn needs_rewrite(&self, payload: &[u8]) -> bool {
         DumpCodec::has_template(payload)
+    }
+
+    /// Valkey 9.1 rejects Redis's versions and newer ones, whatever the type.
+    fn with_older_version(&self, payload: &[u8]) -> Option<Vec<u8>> {
+        let version = version_of(payload);
+        if !REDIS_VERSIONS.contains(&version) && version <= NEWEST_VERSION {
+            return None;
+        }
+        let oldest = match *payload.first()? {
+            ..kind::SET_LISTPACK => RdbVersion::V10,
+            kind::SET_LISTPACK | kind::STREAM_LISTPACKS_3 => RdbVersion::V11,
+            kind::HASH_2 => RdbVersion::V80,
+            // Only Redis knows the other types.
+            _ => return None,
+        };
+        let mut out = Vec::with_capacity(payload.len());
+        out.extend_from_slice(&payload[..payload.len() - FOOTER_BYTES]);
+        add_footer(&mut out, oldest);
+        Some(out)
     }
 
     fn load_keys(

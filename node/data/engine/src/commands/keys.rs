@@ -455,6 +455,8 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     {
         call.check_room(call.effects_bytes(1, value.as_ref().full_bytes()))?;
         own_payload = Some(engine.codec.dump(value.as_ref()));
+    } else if call.fx.enabled() {
+        own_payload = engine.codec.with_older_version(call.arg(3));
     }
     let (old, new) = (engine.overwritten_type(call, key), value.ty());
     if replace {
