@@ -2,7 +2,7 @@
 //! anything is changed.
 
 use super::matching::Matched;
-use super::{Next, next_step, server, slots};
+use super::{Next, next_step, server, slots, users};
 use crate::cluster::{Cluster, Node, Shard};
 use crate::redundancy::{Domain, Voters};
 use crate::report::{Member, NodeReport, slot_set};
@@ -301,6 +301,9 @@ fn start_shard(cluster: &mut Cluster, node: &str) {
 pub fn apply(cluster: &mut Cluster, step: &Step) {
     match step {
         Step::Meet { node, others } => {
+            for id in others.iter().chain([node]) {
+                users::keep_local(cluster, id);
+            }
             for (a, b) in others
                 .iter()
                 .flat_map(|other| [(node, other), (other, node)])

@@ -771,6 +771,28 @@ fn a_missing_user_holds_up_slots_but_not_repairs() {
 }
 
 #[test]
+fn a_user_that_one_new_node_created_alone_is_noticed_before_the_first_step() {
+    let end = |created_on: &[&str]| {
+        let mut world = World::cluster(&TWO).with_empty("a3 b3");
+        for node in ["a1", "b1", "a2", "b2", "a3", "b3"] {
+            world = world.with(node, |it| {
+                it.settings = [("user default".into(), "on".into())].into();
+                if created_on.contains(&node) {
+                    it.settings.insert("user app".into(), "on".into());
+                }
+            });
+        }
+        plan(&declared(&THREE), &world.observe()).pop().unwrap()
+    };
+    let last = end(&["a3"]);
+    assert!(last.starts_with("wait: b3 lacks the user 'app'"), "{last}");
+    assert_eq!(end(&["a3", "b3"]), end(&[]));
+    assert_eq!(end(&["a1", "b1", "a2", "b2", "a3"]), end(&[]));
+    // A member reports by itself whether a user is replicated.
+    assert_eq!(end(&["a2", "b2"]), end(&[]));
+}
+
+#[test]
 fn an_incompatible_node_gets_neither_data_nor_leadership() {
     let mut promoted = declared(&TWO);
     promoted.shards[0].primary = Some(address("b1"));

@@ -31,8 +31,8 @@ impl Mismatch<'_> {
     pub fn with_remedy(&self) -> String {
         let (user, primary) = (self.user.escape_debug(), self.primary);
         format!(
-            "{self}. Correct its file, replicate the user by sending 'ACL SETUSER {user}' to \
-             {primary} only, or pass --force"
+            "{self}. Define it there as on {primary}, replicate it by sending 'ACL SETUSER {user}' \
+             to {primary} only (once it has joined), or pass --force"
         )
     }
 }
@@ -68,6 +68,26 @@ pub(super) fn mismatches<'a>(node: &'a Node, primaries: &[&'a Node]) -> Vec<Mism
         }
     }
     found
+}
+
+/// Predicts that a node does not publish its own users when it joins a cluster that has slots.
+/// Until it knows an owner, it reports them as replicated, because it might found a cluster.
+pub(super) fn keep_local(cluster: &mut Cluster, id: &str) {
+    let owner = cluster.owners().find_map(|it| cluster.primary_report(it));
+    let (Some(owner), Some(report)) = (owner, cluster.report(id)) else {
+        return;
+    };
+    if report.peers.iter().any(|it| !it.slots.is_empty()) || !report.me.slots.is_empty() {
+        return;
+    }
+    let own = (report.settings.keys())
+        .filter(|key| !owner.settings.contains_key(*key))
+        .filter_map(|key| key.strip_prefix(USER_PREFIX))
+        .filter(|user| !report.local_users.iter().any(|it| it == user));
+    let own = Vec::from_iter(own.map(str::to_owned));
+    if let Some(report) = cluster.nodes.get_mut(id).and_then(|it| it.report.as_mut()) {
+        report.local_users.extend(own);
+    }
 }
 
 /// Checks `node` against the users of the primaries with slots.
