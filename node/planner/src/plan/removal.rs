@@ -103,12 +103,14 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
             check_settings_moved(matched, &node.peer.shard)?;
         }
         let knowing = cluster.reports().filter(|report| report.peer(id).is_some());
-        // A node that missed the end of its shard still follows that shard's primary, and refuses to
-        // forget it. Its own reset or its next shard comes first.
+        // A node that missed the end of its shard, or was never admitted to it, still follows that
+        // shard's primary, and refuses to forget it. Its own reset or its next shard comes first.
         let knowing = knowing.filter(|report| {
-            let is_in_former_shard =
-                |log: &LogReport| log.is_removed && log.members.iter().any(|it| it.id == id);
-            report.me.is_witness || !report.logs.iter().any(is_in_former_shard)
+            let may_follow = |log: &LogReport| match log.is_removed {
+                true => log.members.iter().any(|it| it.id == id),
+                false => log.members.is_empty() && !report.me.is_primary,
+            };
+            report.me.is_witness || !report.logs.iter().any(may_follow)
         });
         at.extend(knowing.map(|report| report.me.id.clone()));
     }

@@ -709,6 +709,31 @@ fn a_replaced_id_is_forgotten_while_another_shard_is_unreachable() {
 }
 
 #[test]
+fn a_node_that_awaits_admission_is_not_asked_to_forget_its_lost_primary() {
+    let old = crate::report::Peer {
+        id: "a0".into(),
+        shard: "s-a0".into(),
+        is_durable: true,
+        is_primary: true,
+        ..Default::default()
+    };
+    let world = World::cluster(&TWO).with_empty("b3").met("b3");
+    let world = world.with("b3", |it| {
+        it.me.is_primary = false;
+        it.peers.push(old);
+        it.logs = vec![crate::report::LogReport {
+            shard: "s-a0".into(),
+            ..Default::default()
+        }];
+    });
+    let reset = Step::Reset { node: "b3".into() };
+    assert_eq!(
+        next_step(&declared(&TWO), &world.observe()),
+        Next::Do(reset)
+    );
+}
+
+#[test]
 fn lost_disks_lead_to_the_recovery_guide() {
     for (other, section) in [("b2", "A shard is lost"), ("w2", "A majority is lost")] {
         let shards = [TWO[0], "a2 b2 w2"];
