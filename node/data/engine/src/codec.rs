@@ -40,12 +40,6 @@ pub trait ValueCodec: Send {
         false
     }
 
-    /// Returns a valid payload with an older version in its footer, if replicas know its encoding
-    /// but may reject its version.
-    fn with_older_version(&self, _payload: &[u8]) -> Option<Vec<u8>> {
-        None
-    }
-
     /// Decodes a chunk of keys that another node encoded in a codec-specific format, and adds them
     /// to the batch for the given database.
     ///

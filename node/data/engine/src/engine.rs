@@ -71,6 +71,8 @@ pub struct Engine {
     pub(crate) evictable: Pool,
     /// Whether access tracking is suspended; see [`set_no_touch`](Self::set_no_touch).
     no_touch: bool,
+    /// Whether the next `RESTORE` propagates its value in this node's encoding, not the client's.
+    pub rewrites_next_payload: bool,
     /// Whether an earlier configuration compressed lists.
     compressed_lists: bool,
     /// See [`set_ttl_margin`](Self::set_ttl_margin).
@@ -124,6 +126,7 @@ impl Engine {
             codec,
             evictable: Pool::default(),
             no_touch: false,
+            rewrites_next_payload: false,
             compressed_lists: false,
             ttl_margin_ms: 0,
             in_script: false,

@@ -108,14 +108,29 @@ impl DumpCodec {
         }
     }
 
-    /// Returns `true` if the payload's type is one of Redis 8.10's hashes with a template.
-    fn has_template(payload: &[u8]) -> bool {
+    /// Returns `true` if Valkey 9.1 rejects the payload's version, whatever the value is.
+    pub fn has_foreign_version(payload: &[u8]) -> bool {
+        let version = version_of(payload);
+        REDIS_VERSIONS.contains(&version) || version > NEWEST_VERSION
+    }
+
+    /// Returns the version that introduced the payload's type, if that is a hash with field expiry.
+    pub fn field_expiry_format(payload: &[u8]) -> Option<RdbVersion> {
+        match DumpCodec::kind_of(payload)? {
+            kind::HASH_2 => Some(RdbVersion::V80),
+            kind::HASH_METADATA | kind::HASH_LISTPACK_EX => Some(RdbVersion::V12),
+            _ => None,
+        }
+    }
+
+    /// Returns the payload's type, if it is supported.
+    fn kind_of(payload: &[u8]) -> Option<u8> {
         let mut input = Input {
             bytes: payload,
             at: 0,
             string_max: STRING_BYTES_MAX,
         };
-        read_kind(&mut input, version_of(payload)).is_ok_and(kind::has_template)
+        read_kind(&mut input, version_of(payload)).ok()
     }
 
     /// Encodes the source code of function libraries as a `FUNCTION DUMP` payload.
@@ -266,26 +281,7 @@ impl ValueCodec for DumpCodec {
     }
 
     fn needs_rewrite(&self, payload: &[u8]) -> bool {
-        DumpCodec::has_template(payload)
-    }
-
-    /// Valkey 9.1 rejects Redis's versions and newer ones, whatever the type.
-    fn with_older_version(&self, payload: &[u8]) -> Option<Vec<u8>> {
-        let version = version_of(payload);
-        if !REDIS_VERSIONS.contains(&version) && version <= NEWEST_VERSION {
-            return None;
-        }
-        let oldest = match *payload.first()? {
-            ..kind::SET_LISTPACK => RdbVersion::V10,
-            kind::SET_LISTPACK | kind::STREAM_LISTPACKS_3 => RdbVersion::V11,
-            kind::HASH_2 => RdbVersion::V80,
-            // Only Redis knows the other types.
-            _ => return None,
-        };
-        let mut out = Vec::with_capacity(payload.len());
-        out.extend_from_slice(&payload[..payload.len() - FOOTER_BYTES]);
-        add_footer(&mut out, oldest);
-        Some(out)
+        DumpCodec::kind_of(payload).is_some_and(kind::has_template)
     }
 
     fn load_keys(

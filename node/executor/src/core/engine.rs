@@ -55,10 +55,6 @@ impl ValueCodec for LoggedCodec {
         self.0.needs_rewrite(payload)
     }
 
-    fn with_older_version(&self, payload: &[u8]) -> Option<Vec<u8>> {
-        self.0.with_older_version(payload)
-    }
-
     fn load_keys(
         &self,
         db: u32,

@@ -458,6 +458,10 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
+        if command.spec.flags.has(Flags::RESTORES) && mode != Mode::Replica {
+            self.core.engine.rewrites_next_payload =
+                (argv.get(3)).is_some_and(|it| self.replicas.need_own_payload(it));
+        }
         let start = c.out.buf.len();
         if command.spec.group == Group::Hash
             && mode == Mode::Primary

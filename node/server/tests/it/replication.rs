@@ -137,6 +137,60 @@ fn valkey_and_holdfast_replicate_from_each_other() {
     chain([ours(), theirs, ours()]);
 }
 
+#[test]
+fn restored_keys_reach_a_valkey_replica_whatever_their_version() {
+    const STRING: &[u8] = b"\0\x01x";
+    const STREAM: &[u8] = b"\x1b\0\0\0\0\0\0\0\0\0\0\x01\x01\0\0\0";
+    // One field that expires in the year 5872.
+    const REDIS_HASH: &[u8] = b"\x18\0\0\0\0\0\x70\0\0\x01\x01\x01a\x01v";
+    const VALKEY_HASH: &[u8] = b"\x16\x01\x01a\x01v\0\0\0\0\0\x70\0\0";
+    let Some(valkey) = tools::valkey("RESTORE with a Valkey replica") else {
+        return;
+    };
+    let mut cluster = Cluster::new();
+    let primary = cluster.add_node(&ALONE);
+    let replica = cluster.add_program(valkey, &ALONE, false);
+    cluster.start_all();
+    follow(&mut cluster, replica, primary);
+    let mut client = cluster.client(primary);
+    let mut restore = |key: &str, body: &[u8], version: u16| {
+        let mut payload = [body, &version.to_le_bytes()].concat();
+        payload.extend(holdfast_rdb::crc64(&payload).to_le_bytes());
+        let reply = client
+            .try_call(&[b"RESTORE", key.as_bytes(), b"0", &payload])
+            .unwrap();
+        assert_eq!(words(&reply), "OK", "{key}");
+    };
+    for version in [11, 12, 15, 80, 81] {
+        restore(&format!("string{version}"), STRING, version);
+    }
+    restore("stream", STREAM, 14);
+    restore("redis", REDIS_HASH, 12);
+    restore("valkey", VALKEY_HASH, 81);
+    assert_eq!(cluster.client(primary).ask("DBSIZE"), "8");
+    cluster.wait("all keys to arrive", |c| {
+        c.client(replica).ask("DBSIZE") == "8"
+    });
+    for key in ["redis", "valkey"] {
+        let expiry = cluster
+            .client(replica)
+            .run(&format!("HPEXPIRETIME {key} FIELDS 1 a"));
+        let expiry = words(&expiry);
+        assert!(expiry.contains(&(0x70_u64 << 40).to_string()), "{expiry}");
+    }
+    let warning = "may reject the RESTORE";
+    assert!(!cluster.log(primary).contains(warning));
+
+    // Like Redis, this replica reports no version.
+    let mut redis = cluster.client(primary);
+    redis.socket().write_all(b"PSYNC ? -1\r\n").unwrap();
+    cluster.wait("the second replica", |c| {
+        c.client(primary).info("replication", "slave1").is_some()
+    });
+    restore("late", VALKEY_HASH, 80);
+    cluster.wait("the warning", |c| c.log(primary).contains(warning));
+}
+
 /// A replica must connect from `bind-source-addr`, and must ignore an address that this machine
 /// does not have.
 #[test]

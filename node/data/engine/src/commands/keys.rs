@@ -380,6 +380,7 @@ fn dump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
+    let rewrites = std::mem::take(&mut engine.rewrites_next_payload);
     let (mut replace, mut absolute) = (false, false);
     let (mut idle_s, mut freq) = (None, None);
     let mut i = 4;
@@ -451,12 +452,12 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     // Release 1.0 and Valkey 9.1 cannot read some payloads, so those are encoded again.
     let mut own_payload = None;
     if call.fx.enabled()
-        && (padded_backlens() != padded_before || engine.codec.needs_rewrite(call.arg(3)))
+        && (rewrites
+            || padded_backlens() != padded_before
+            || engine.codec.needs_rewrite(call.arg(3)))
     {
         call.check_room(call.effects_bytes(1, value.as_ref().full_bytes()))?;
         own_payload = Some(engine.codec.dump(value.as_ref()));
-    } else if call.fx.enabled() {
-        own_payload = engine.codec.with_older_version(call.arg(3));
     }
     let (old, new) = (engine.overwritten_type(call, key), value.ty());
     if replace {

@@ -137,24 +137,6 @@ fn restored(payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_payload_is_replicated_in_a_version_that_replicas_accept() {
-    let string = b"\0\x01x";
-    for version in [12, 14, 15, 81] {
-        assert_eq!(restored(&payload(string, version)), payload(string, 10));
-    }
-    let older =
-        |body: &[u8], version| DumpCodec::default().with_older_version(&payload(body, version));
-    let set = [b"\x14", &listpack("a b")[..]].concat();
-    assert_eq!(older(&set, 15), Some(payload(&set, 11)));
-    let valkeys = b"\x16\x01\x01a\x01v\x09\0\0\0\0\0\0\0";
-    assert_eq!(older(valkeys, 81), Some(payload(valkeys, 80)));
-    let rediss = b"\x18\0\0\0\0\0\0\0\0\x01\x09\x01a\x01v";
-    for (body, version) in [(&string[..], 11), (string, 80), (rediss, 12)] {
-        assert_eq!(older(body, version), None);
-    }
-}
-
-#[test]
 fn hashes_with_templates_load_as_ordinary_ones() {
     let dump = |value: &Value| DumpCodec::default().encode(value.as_ref());
     let plain = payload(&[b"\x10", &listpack("a 1 b x")[..]].concat(), 10);

@@ -15,6 +15,7 @@ mod cron;
 mod dual_channel;
 mod feed;
 pub(crate) mod listing;
+mod payloads;
 pub(crate) mod serve;
 mod stream;
 mod sync;
@@ -92,6 +93,8 @@ pub(crate) struct ReplicaConn {
     pub is_file_channel: bool,
     /// `REPLCONF set-rdb-client-id`: the client ID of this replica's file channel.
     pub file_client: Option<u64>,
+    /// Whether the log has warned that this replica may have rejected a payload.
+    may_lack_keys: bool,
 }
 
 impl ReplicaConn {
