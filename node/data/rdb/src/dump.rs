@@ -8,8 +8,8 @@ use crate::decode::{Decoded, Decoder, Input, Stop, TOO_LONG};
 use crate::draft::{Draft, Packer};
 use crate::encode;
 use crate::format::{
-    DIVERGED_TYPES, NEWEST_VERSION, REDIS_VERSIONS, RdbVersion, crc64, is_decodable, kind, op,
-    readable, unsupported_type,
+    DIVERGED_TYPES, REDIS_VERSIONS, RdbVersion, crc64, is_decodable, kind, op, readable,
+    unsupported_type,
 };
 use crate::reader::STRING_BYTES_MAX;
 use crate::skip::Skipper;
@@ -108,10 +108,12 @@ impl DumpCodec {
         }
     }
 
-    /// Returns `true` if Valkey 9.1 rejects the payload's version, whatever the value is.
-    pub fn has_foreign_version(payload: &[u8]) -> bool {
-        let version = version_of(payload);
-        REDIS_VERSIONS.contains(&version) || version > NEWEST_VERSION
+    /// Returns `true` if a server that writes version `newest` accepts the payload's version. Valkey
+    /// rejects the versions that only Redis uses.
+    pub fn is_accepted_by(payload: &[u8], newest: RdbVersion) -> bool {
+        let (version, newest) = (version_of(payload), u32::from(newest.number()));
+        version <= newest
+            && (REDIS_VERSIONS.contains(&newest) || !REDIS_VERSIONS.contains(&version))
     }
 
     /// Returns the version that introduced the payload's type, if that is a hash with field expiry.

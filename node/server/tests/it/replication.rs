@@ -137,10 +137,53 @@ fn valkey_and_holdfast_replicate_from_each_other() {
     chain([ours(), theirs, ours()]);
 }
 
+const STRING: &[u8] = b"\0\x01x";
+/// An empty stream in the format of Redis 8.8.
+const STREAM: &[u8] = b"\x1b\0\0\0\0\0\0\0\0\0\0\x01\x01\0\0\0";
+
+fn payload(body: &[u8], version: u16) -> Vec<u8> {
+    let mut payload = [body, &version.to_le_bytes()].concat();
+    payload.extend(holdfast_rdb::crc64(&payload).to_le_bytes());
+    payload
+}
+
+fn restore(client: &mut Client, key: &str, body: &[u8], version: u16) {
+    let reply = client.try_call(&[b"RESTORE", key.as_bytes(), b"0", &payload(body, version)]);
+    assert_eq!(words(&reply.unwrap()), "OK", "{key}");
+}
+
+/// An older server may follow the replica.
+#[test]
+fn restored_keys_are_replicated_in_an_old_version_even_to_a_new_replica() {
+    let mut cluster = Cluster::new();
+    let primary = cluster.add_node(&ALONE);
+    cluster.start_all();
+    let mut valkey = cluster.client(primary);
+    valkey.run("REPLCONF version 9.1.0");
+    valkey.socket().write_all(b"PSYNC ? -1\r\n").unwrap();
+    cluster.wait("the replica", |c| {
+        let replica = c.client(primary).info("replication", "slave0");
+        replica.is_some_and(|it| it.contains("state=online"))
+    });
+    let mut client = cluster.client(primary);
+    restore(&mut client, "valkey", STRING, 80);
+    restore(&mut client, "redis", b"\0\x01y", 14);
+    client.run("SET the-end 1");
+
+    let (mut stream, mut byte) = (Vec::new(), [0]);
+    while !stream.ends_with(b"the-end") {
+        valkey.socket().read_exact(&mut byte).unwrap();
+        stream.extend(byte);
+    }
+    for body in [STRING, b"\0\x01y"] {
+        let expected = payload(body, 10);
+        let is_sent = stream.windows(expected.len()).any(|it| it == expected);
+        assert!(is_sent, "{}", expected.escape_ascii());
+    }
+}
+
 #[test]
 fn restored_keys_reach_a_valkey_replica_whatever_their_version() {
-    const STRING: &[u8] = b"\0\x01x";
-    const STREAM: &[u8] = b"\x1b\0\0\0\0\0\0\0\0\0\0\x01\x01\0\0\0";
     // One field that expires in the year 5872.
     const REDIS_HASH: &[u8] = b"\x18\0\0\0\0\0\x70\0\0\x01\x01\x01a\x01v";
     const VALKEY_HASH: &[u8] = b"\x16\x01\x01a\x01v\0\0\0\0\0\x70\0\0";
@@ -153,17 +196,13 @@ fn restored_keys_reach_a_valkey_replica_whatever_their_version() {
     cluster.start_all();
     follow(&mut cluster, replica, primary);
     let mut client = cluster.client(primary);
-    let mut restore = |key: &str, body: &[u8], version: u16| {
-        let mut payload = [body, &version.to_le_bytes()].concat();
-        payload.extend(holdfast_rdb::crc64(&payload).to_le_bytes());
-        let reply = client
-            .try_call(&[b"RESTORE", key.as_bytes(), b"0", &payload])
-            .unwrap();
-        assert_eq!(words(&reply), "OK", "{key}");
-    };
+    let mut restore = |key: &str, body, version| restore(&mut client, key, body, version);
     for version in [11, 12, 15, 80, 81] {
         restore(&format!("string{version}"), STRING, version);
     }
+    cluster
+        .client(primary)
+        .run("CONFIG SET stream-redis-replication yes");
     restore("stream", STREAM, 14);
     restore("redis", REDIS_HASH, 12);
     restore("valkey", VALKEY_HASH, 81);

@@ -1,8 +1,9 @@
 //! Decides how a client's `RESTORE` payload reaches replicas, which may be Redis or Valkey servers.
 //!
 //! Such a replica rejects a payload of an RDB version that it does not know. It then lacks the key,
-//! and only its own log says so. Holdfast's encoding suits all replicas, except for a hash with
-//! field expiry, which Redis and Valkey encode differently.
+//! and only its own log says so. Holdfast's encoding suits Redis 7.2 and Valkey, except for a hash
+//! with field expiry, which they encode differently. Redis reports no version, so Redis 7.0 also
+//! receives payloads of version 11, and rejects them.
 
 use super::{ReplicaConn, Replicas, Stage};
 use holdfast_rdb::{DumpCodec, RdbVersion};
@@ -17,17 +18,15 @@ impl Replicas {
         if !self.is_active() {
             return false;
         }
-        let is_foreign = DumpCodec::has_foreign_version(payload);
         let Some(format) = DumpCodec::field_expiry_format(payload) else {
-            return is_foreign;
+            // The connected replicas do not show who reads the stream: another may resume from the
+            // backlog, or follow one of them.
+            return !DumpCodec::is_accepted_by(payload, RdbVersion::V11);
         };
-        let versions = || {
-            self.iter()
-                .filter(|it| !it.1.rdb_only)
-                .map(|it| it.1.version)
-        };
+        let connected = self.iter().filter(|it| !it.1.rdb_only);
+        let oldest = connected.map(|it| it.1.version).min();
         // Redis's format stays unless there are replicas, and all of them read Valkey's.
-        let sends_valkeys = format == RdbVersion::V80 || versions().min() >= Some(VALKEY_9);
+        let sends_valkeys = format == RdbVersion::V80 || oldest >= Some(VALKEY_9);
         let is_fed = |it: &&mut ReplicaConn| it.stage != Stage::Handshake && !it.rdb_only;
         for replica in self.all.values_mut().filter(is_fed) {
             let is_readable = match sends_valkeys {
@@ -42,6 +41,6 @@ impl Replicas {
                 );
             }
         }
-        is_foreign && sends_valkeys
+        sends_valkeys && !DumpCodec::is_accepted_by(payload, RdbVersion::V80)
     }
 }
