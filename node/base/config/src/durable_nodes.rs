@@ -264,13 +264,18 @@ mod tests {
 
     /// Changing the client port must set `cluster-port` explicitly, so that `CONFIG REWRITE`
     /// persists the bus port. After the change, no entry of `durable-nodes` matches this node.
+    /// Enabling TLS does the same, because the plain port is often closed later in the file.
     #[test]
     fn bus_port_is_pinned_when_client_ports_change() {
-        let mut config = server("a:1 a:2 a:3", "--port 2 --tls-port 9");
-        let set = config.set_all(&[("tls-cluster", "yes")], false);
-        assert!(set.is_ok() && !config.is_given("cluster-port"));
-        assert!(config.set_all(&[("port", "0")], false).is_ok());
-        assert_eq!(config.get("cluster-port"), "10002");
+        for (change, pinned) in [
+            (("port", "0"), "10002"),
+            (("tls-cluster", "yes"), "10002"),
+            (("tls-port", "8"), "0"),
+        ] {
+            let mut config = server("a:1 a:2 a:3", "--port 2 --tls-port 9");
+            assert!(config.set_all(&[change], false).is_ok());
+            assert_eq!(config.get("cluster-port"), pinned, "{change:?}");
+        }
     }
 
     #[test]

@@ -129,7 +129,9 @@ impl Config {
             self.given[*id] = true;
         }
         // Pin the bus port, because the other nodes expect it to stay the same after a restart.
-        if let Some(port) = listens_at.filter(|port| *port != self.cluster_port()) {
+        // With TLS, the file may later get `port 0`, from which it can no longer be derived.
+        let enables_tls = seen.contains(&"tls-cluster") && self.yes("tls-cluster");
+        if let Some(port) = listens_at.filter(|port| enables_tls || *port != self.cluster_port()) {
             self.note("cluster-port", port.to_string());
         }
         Ok(ids.into_iter().map(|id| DIRECTIVES[id].name).collect())
