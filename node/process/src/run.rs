@@ -110,12 +110,18 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
     background::leave_session();
     umask::restrict_new_files();
     // The log file may be in this directory. A failure to create it is reported later.
-    let _ = std::fs::create_dir_all(config.dir());
+    let is_new_dir = !config.dir().exists() && make_dir(&config.dir()).is_ok();
     if let Err(e) = logging::init(&config) {
         eprintln!("Can't open the log file '{}': {e}", config.get("logfile"));
         return ExitCode::FAILURE;
     }
     logging::abort_on_panic();
+    if is_new_dir {
+        tracing::warn!(
+            "Created the data directory {}. If this node had data, stop it and correct 'dir'",
+            config.dir().display()
+        );
+    }
     // Copy the arguments before the process title overwrites them.
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let code = match start(config, program, arguments.clone(), build) {

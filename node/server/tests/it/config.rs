@@ -505,7 +505,7 @@ fn plain_nodes_may_share_a_directory_but_not_a_cluster_file() {
 }
 
 /// A new node must be able to write its `logfile` in its own directory, which does not exist until
-/// the first start creates it.
+/// the first start creates it. The log reports that, because `dir` may be mistyped.
 #[test]
 fn a_new_node_keeps_its_log_in_its_own_directory() {
     let mut cluster = Cluster::new();
@@ -514,7 +514,9 @@ fn a_new_node_keeps_its_log_in_its_own_directory() {
     cluster.wipe(node);
     let mut child = command.spawn().expect("started");
     let log = cluster.node_dir(node).join("node.log");
-    cluster.wait("the log to be there", |_| log.exists());
+    cluster.wait("the warning", |_| {
+        std::fs::read_to_string(&log).is_ok_and(|it| it.contains("Created the data directory"))
+    });
     child.kill().expect("killed");
     child.wait().expect("waited for");
 }
