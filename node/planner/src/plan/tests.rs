@@ -813,7 +813,7 @@ fn a_user_that_one_new_node_created_alone_is_noticed_before_the_first_step() {
     assert!(last.starts_with("wait: b3 lacks the user 'app'"), "{last}");
     assert_eq!(end(&["a3", "b3"]), end(&[]));
     assert_eq!(end(&["a1", "b1", "a2", "b2", "a3"]), end(&[]));
-    // A member reports by itself whether a user is replicated.
+    // The check skips members, because each one reports whether its users are replicated.
     assert_eq!(end(&["a2", "b2"]), end(&[]));
 }
 
