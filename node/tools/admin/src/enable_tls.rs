@@ -265,11 +265,14 @@ fn enable((mut observer, matches): (Observer, ArgMatches)) -> Result<(), String>
             node.config(&["REWRITE"])?;
             continue;
         }
+        // The announced port can differ from the local one. Release 1.0 may not have pinned it.
+        let pinned = node.get("cluster-port")?.parse().ok().filter(|it| *it != 0);
+        let bus_port = pinned.unwrap_or(node.bus_port);
         println!("\n# Add to the configuration of {}:", node.name);
         for (name, value) in &given {
             println!("{name} {value:?}");
         }
-        println!("tls-port {}\ncluster-port {}", node.tls_port, node.bus_port);
+        println!("tls-port {}\ncluster-port {bus_port}", node.tls_port);
         println!("tls-cluster yes\ntls-replication yes");
     }
     println!(
