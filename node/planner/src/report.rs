@@ -406,6 +406,12 @@ impl NodeReport {
         self.usage.maxmemory_bytes > 0 && policy.is_some_and(|it| it != "noeviction")
     }
 
+    /// Returns whether a proxy has a plain link to the node, and would need TLS to open another.
+    pub(crate) fn strands_proxy(&self) -> bool {
+        let tls = self.settings.get("tls-cluster");
+        self.has_plain_proxy && tls.is_some_and(|it| it == "yes")
+    }
+
     /// Returns `maxmemory`, or the lower usage at which a cache evicts on a host that is too small.
     pub fn data_limit_bytes(&self) -> u64 {
         match self.usage.cache_limit_bytes {

@@ -90,6 +90,7 @@ pub fn check(
     accepted: &[ShardShape],
 ) -> Result<(), String> {
     keeps_differing_copies(shape, cluster, steps)?;
+    keeps_proxies(shape, cluster, steps)?;
     if cluster.is_server() && !shape.may_found {
         let after = Voters::of(shape.members().filter_map(|name| cluster.find(name)));
         let home =
@@ -164,6 +165,19 @@ fn keeps_differing_copies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> R
             "the data of {} differs from another copy, and may be the correct one. Repair that \
              first, or pass --force",
             node.name
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Checks that a plan restarts no node while a proxy could not reconnect.
+fn keeps_proxies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(), String> {
+    let restarts = steps.iter().any(|it| matches!(it, Step::Restart { .. }));
+    let mut nodes = cluster.running().filter(|_| restarts && !shape.force);
+    match nodes.find(|it| it.reports(NodeReport::strands_proxy)) {
+        Some(Node { name, .. }) => Err(format!(
+            "a proxy is connected to {name} without TLS, and could not reconnect. Restart the \
+             proxies with --tls and the nodes' TLS ports first, or pass --force"
         )),
         None => Ok(()),
     }

@@ -431,6 +431,24 @@ fn primaries_are_spread_unless_a_zone_is_preferred() {
 }
 
 #[test]
+fn a_restart_does_not_cut_off_a_proxy_without_tls() {
+    for (tls, force, proceeds) in [
+        ("no", false, true),
+        ("yes", false, false),
+        ("yes", true, true),
+    ] {
+        let cluster = World::cluster(&TWO[..1])
+            .with_all(|it| drop(it.settings.insert("tls-cluster".into(), tls.into())))
+            .with("a1", |it| it.has_plain_proxy = true)
+            .observe();
+        let mut shape = edit::restart(&cluster).unwrap();
+        shape.force = force;
+        let outcome = check(&shape, &cluster, &preview(&shape, &cluster).steps, &[]);
+        assert_eq!(outcome.is_ok(), proceeds, "{outcome:?}");
+    }
+}
+
+#[test]
 fn a_restart_needs_all_other_voters() {
     let world = || World::cluster(&TWO[..1]);
     let restart = |cluster: Cluster| plan(&edit::restart(&cluster).unwrap(), &cluster);

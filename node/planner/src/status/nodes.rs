@@ -341,12 +341,7 @@ fn resources(node: &NodeStatus, report: &NodeReport) -> Vec<Problem> {
             "Correct the files. All nodes must trust a new CA before one uses its certificates.",
         ));
     }
-    if report.has_plain_proxy
-        && report
-            .settings
-            .get("tls-cluster")
-            .is_some_and(|it| it == "yes")
-    {
+    if report.strands_proxy() {
         found.push(Warning.problem(
             "proxy_without_tls",
             format!("a proxy is connected to {name} without TLS, but needs TLS to reconnect"),

@@ -42,7 +42,7 @@ fn change(name: &'static str, summary: &'static str, details: &'static str) -> C
             flag("yes", "Do not ask for confirmation").short('y'),
             flag(
                 "force",
-                "Proceed even if copies differ, redundancy drops, or an archive or stream reader misses writes",
+                "Proceed even if copies differ, redundancy drops, a proxy cannot reconnect, or an archive or stream reader misses writes",
             ),
             option(
                 "timeout",
