@@ -432,6 +432,16 @@ impl Cluster {
         }
     }
 
+    /// Finds the node that an entry of `durable-nodes` refers to.
+    pub(crate) fn find_listed(&self, entry: &str) -> Option<&Node> {
+        let has_tls_address = |node: &&Node| {
+            let address = node.peer.tls_address_for(entry);
+            address.is_some_and(|it| self.addresses.get(&it) == Some(&node.peer.id))
+        };
+        let by_tls = || self.nodes.values().find(has_tls_address);
+        self.find(listed_address(entry)).or_else(by_tls)
+    }
+
     /// Like [`Cluster::find`], for a node that must answer.
     ///
     /// # Errors
@@ -552,8 +562,8 @@ impl Cluster {
             .filter(|it| !it.is_cluster)
             .map(|it| &it.durable_nodes);
         let entries = lists.filter(|it| it.len() > self.nodes.len()).flatten();
-        let addresses = entries.map(|entry| listed_address(entry));
-        addresses.filter(|it| self.find(it).is_none()).collect()
+        let unknown = entries.filter(|entry| self.find_listed(entry).is_none());
+        unknown.map(|entry| listed_address(entry)).collect()
     }
 
     /// Returns the latest operation that any node knows of.

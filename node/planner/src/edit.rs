@@ -9,7 +9,7 @@ mod tests;
 use crate::cluster::{Cluster, Node, Shard};
 use crate::primaries::placement;
 use crate::redundancy::{Domain, Voters};
-use crate::report::{NodeReport, listed_address, split_address};
+use crate::report::{NodeReport, list_entry, listed_address, listed_bus, split_address};
 use crate::shape::{Balance, Shape, ShardShape};
 use holdfast_ids::SLOTS;
 use std::cmp::Reverse;
@@ -348,20 +348,41 @@ fn new_node_list(
     expected.retain(|id| ![old.id(), new.id()].contains(id));
     expected.push(new.id());
     let list = &report.durable_nodes;
-    let resolve = |entry: &String| cluster.find(listed_address(entry)).map(Node::id);
-    let is_listed = |id: &&str| list.iter().any(|entry| resolve(entry) == Some(id));
-    if list.len() != expected.len() || !expected.iter().all(is_listed) {
-        let names: Vec<&str> = expected.iter().map(|id| cluster.name(id)).collect();
-        if let Some(lost) = names.iter().find(|it| split_address(it).is_none()) {
-            return Err(format!("node {lost} is lost, and must be replaced first"));
+    let members = expected.iter().filter(|id| **id != new.id());
+    let mut members = members.filter_map(|id| cluster.report(id));
+    let current = Vec::from_iter(members.clone().map(|it| &it.durable_nodes));
+    let names = |entry: &str, id: &str| cluster.find_listed(entry).is_some_and(|it| it.id() == id);
+    let bus_port = |id: &str| cluster.nodes[id].peer.bus_port;
+    // The nodes connect to the bus port of an entry.
+    let reaches = |entry: &String, id: &str| {
+        names(entry, id)
+            && (id == new.id()
+                || current.iter().any(|it| has_entry(it, entry))
+                || listed_bus(entry).is_some_and(|it| it.1 == bus_port(id)))
+    };
+    let is_listed = |id: &&str| list.iter().any(|entry| reaches(entry, id));
+    // A node accepts only a list that shares an entry with its own.
+    let accepts = |own: &&Vec<String>| own.is_empty() || own.iter().any(|it| has_entry(list, it));
+    if list.len() != expected.len()
+        || !expected.iter().all(is_listed)
+        || !current.iter().all(accepts)
+    {
+        let mut entries = Vec::new();
+        for &id in &expected {
+            let name = cluster.name(id);
+            if split_address(name).is_none() {
+                return Err(format!("node {name} is lost, and must be replaced first"));
+            }
+            let mut known = current.iter().copied().flatten().chain(list);
+            let known = known.find(|it| reaches(it, id));
+            entries.push(known.map_or_else(|| list_entry(name, bus_port(id)), String::clone));
         }
         return Err(format!(
             "start {} with 'durable-nodes {}'",
             new.name,
-            names.join(" ")
+            entries.join(" ")
         ));
     }
-    let mut members = expected.iter().filter_map(|id| cluster.report(id));
     match members.find(|it| it.cluster_name != report.cluster_name) {
         Some(member) => Err(format!(
             "start {} with 'cluster-name \"{}\"'",
@@ -369,6 +390,12 @@ fn new_node_list(
         )),
         None => Ok(list.clone()),
     }
+}
+
+/// Returns whether `list` has `entry`, with or without its default bus port.
+fn has_entry(list: &[String], entry: &str) -> bool {
+    let place = |it| (listed_address(it), listed_bus(it));
+    list.iter().any(|it| place(it) == place(entry))
 }
 
 /// Distributes the slots as `balance` says, and optionally the primaries over zones and hosts.

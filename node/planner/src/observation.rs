@@ -89,8 +89,11 @@ impl Observation {
             for peer in report.peers.iter().filter(|it| !answered.contains(&it.id)) {
                 pending.extend(peer.addresses(self.is_tls).into_iter().find(is_new));
             }
-            let listed = report.durable_nodes.iter().filter(|_| !report.is_cluster);
-            pending.extend(listed.map(|entry| listed_address(entry).to_owned()));
+            for entry in report.durable_nodes.iter().filter(|_| !report.is_cluster) {
+                pending.insert(listed_address(entry).to_owned());
+                let known = report.known().filter(|_| self.is_tls);
+                pending.extend(known.filter_map(|it| it.tls_address_for(entry)));
+            }
         }
         pending.into_iter().filter(is_new).collect()
     }

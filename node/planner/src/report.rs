@@ -12,6 +12,9 @@ use std::collections::BTreeMap;
 /// Part of the error of an import that has reached `maxmemory`.
 const OUT_OF_MEMORY: &str = "(OOM)";
 
+/// The default offset from the client port to the bus port.
+const BUS_PORT_OFFSET: u16 = 10_000;
+
 /// Inclusive slot ranges in ascending order.
 pub type Ranges = Vec<(u16, u16)>;
 
@@ -485,6 +488,13 @@ impl Peer {
         let hosts = hosts.filter(|host| !host.is_empty() && port != 0);
         hosts.map(|host| join_address(host, port)).collect()
     }
+
+    /// Returns the node's TLS address on the host of a `durable-nodes` entry that has its bus port.
+    /// An entry keeps its plain port after that port has been closed.
+    pub(crate) fn tls_address_for(&self, entry: &str) -> Option<String> {
+        let (host, bus_port) = listed_bus(entry)?;
+        (self.tls_port != 0 && self.bus_port == bus_port).then(|| join_address(host, self.tls_port))
+    }
 }
 
 pub fn slot_set(ranges: &[(u16, u16)]) -> SlotSet {
@@ -520,4 +530,21 @@ pub fn split_address(address: &str) -> Option<(&str, u16)> {
 /// Returns the client address in an entry of `durable-nodes`.
 pub fn listed_address(entry: &str) -> &str {
     entry.split_once('@').map_or(entry, |(address, _)| address)
+}
+
+/// Returns the host and the bus port in an entry of `durable-nodes`.
+pub(crate) fn listed_bus(entry: &str) -> Option<(&str, u16)> {
+    let (host, port) = split_address(listed_address(entry))?;
+    match entry.split_once('@') {
+        Some((_, bus_port)) => Some((host, bus_port.parse().ok()?)),
+        None => Some((host, port.checked_add(BUS_PORT_OFFSET)?)),
+    }
+}
+
+/// Formats an entry of `durable-nodes`. The bus port is 0 if it is unknown.
+pub(crate) fn list_entry(address: &str, bus_port: u16) -> String {
+    match bus_port == 0 || listed_bus(address).is_some_and(|it| it.1 == bus_port) {
+        true => address.into(),
+        false => format!("{address}@{bus_port}"),
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::{Problem, Severity, View};
 use crate::Condition;
-use crate::report::{NodeReport, listed_address};
+use crate::report::NodeReport;
 
 pub(super) struct Unlisted {
     /// Whether the node has no vote, and all listed nodes are ready voters.
@@ -18,7 +18,7 @@ impl Unlisted {
             return None;
         };
         let own = cluster.report(id).filter(|_| shard.primary.is_some())?;
-        let resolve = |entry: &String| cluster.find(listed_address(entry)).map(|it| it.id());
+        let resolve = |entry: &String| cluster.find_listed(entry).map(|it| it.id());
         let lists_it = |it: &NodeReport| it.durable_nodes.iter().any(|it| resolve(it) == Some(id));
         let others = shard.voters().filter(|it| it.id != id);
         let others = others.filter_map(|it| cluster.report(&it.id));

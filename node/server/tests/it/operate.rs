@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use crate::harness::client::words;
 use crate::harness::load::Load;
 use crate::harness::{Cluster, NodeRef};
+use crate::tls::certificates::Authority;
 
 /// A `holdfast` command in the background. Dropping it sends SIGKILL.
 struct Running(Child);
@@ -442,6 +443,80 @@ fn a_durable_server_is_restarted_and_gets_a_new_node() {
     cluster.kill(nodes[1]);
     assert_eq!(cluster.primary(), new);
     report.assert_nothing_lost(&mut cluster.router());
+}
+
+#[test]
+fn a_node_of_a_server_is_replaced_after_the_plain_ports_are_closed() {
+    let authority = Authority::new();
+    let mut cluster = Cluster::new();
+    let nodes = cluster.plan_durable_server();
+    let new = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
+    let all = Vec::from_iter(cluster.nodes());
+    let ports = Vec::from_iter(all.iter().map(|it| cluster.tls_port(*it)));
+    for (&node, port) in all.iter().zip(&ports) {
+        let bus_port = cluster.cluster_port(node);
+        let mut lines = authority.directives();
+        lines.extend([
+            format!("tls-port {port}"),
+            format!("cluster-port {bus_port}"),
+        ]);
+        let modes = [
+            "port 0",
+            "tls-cluster yes",
+            "tls-replication yes",
+            "tls-auth-clients no",
+        ];
+        for line in lines.iter().map(String::as_str).chain(modes) {
+            cluster.configure(node, line);
+        }
+    }
+    let [a, b, witness, d] = [0, 1, 2, 3].map(|it| format!("127.0.0.1:{}", ports[it]));
+    let tls = format!("--tls --cacert {}", authority.path("ca.crt").display());
+    let prints = |cluster: &Cluster, line: &str, expected: &str| {
+        let output = holdfast(cluster, &format!("{line} {tls}"))
+            .output()
+            .unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        text.contains(&expand(cluster, expected))
+    };
+    nodes.into_iter().for_each(|node| cluster.spawn(node));
+    let status = format!("status --node {b} {tls}");
+    cluster.wait("the server", |it| {
+        holdfast(it, &status).output().unwrap().status.success()
+    });
+
+    // The members would reject this list, and it has the wrong bus ports.
+    let entry = format!("{d}@{}", cluster.cluster_port(new));
+    cluster.configure(new, &format!("durable-nodes {b} {witness} {entry}"));
+    cluster.spawn(new);
+    let replace = format!("node replace {a} --with {d} --yes");
+    let dry_run = format!("{replace} --dry-run");
+    cluster.wait("the correct list", |it| {
+        ["#1 #2", "#2 #1"]
+            .iter()
+            .any(|members| prints(it, &dry_run, &format!("'durable-nodes {members} {entry}'")))
+    });
+
+    cluster.kill(new);
+    cluster.wipe(new);
+    cluster.configure(
+        new,
+        &expand(&cluster, &format!("durable-nodes #1 #2 {entry}")),
+    );
+    cluster.spawn(new);
+    cluster.wait("the new node", |it| {
+        prints(it, &dry_run, "set durable-nodes")
+    });
+    check(
+        &cluster,
+        &format!("{replace} {tls}"),
+        0,
+        &format!("{a} is no longer needed"),
+    );
+    cluster.kill(nodes[0]);
+    cluster.wait("the server to be healthy", |it| {
+        holdfast(it, &status).output().unwrap().status.success()
+    });
 }
 
 #[test]
