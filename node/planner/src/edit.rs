@@ -358,15 +358,15 @@ fn new_node_list(
         names(entry, id)
             && (id == new.id()
                 || current.iter().any(|it| has_entry(it, entry))
-                || listed_bus(entry).is_some_and(|it| it.1 == bus_port(id)))
+                || listed_bus(entry).is_some_and(|it| [it.1, 0].contains(&bus_port(id))))
     };
     let is_listed = |id: &&str| list.iter().any(|entry| reaches(entry, id));
     // A node accepts only a list that shares an entry with its own.
-    let accepts = |own: &&Vec<String>| own.is_empty() || own.iter().any(|it| has_entry(list, it));
-    if list.len() != expected.len()
-        || !expected.iter().all(is_listed)
-        || !current.iter().all(accepts)
-    {
+    let is_accepted = |list: &[String]| {
+        let mut lists = current.iter().filter(|own| !own.is_empty());
+        lists.all(|own| own.iter().any(|it| has_entry(list, it)))
+    };
+    if list.len() != expected.len() || !expected.iter().all(is_listed) || !is_accepted(list) {
         let mut entries = Vec::new();
         for &id in &expected {
             let name = cluster.name(id);
@@ -376,6 +376,13 @@ fn new_node_list(
             let mut known = current.iter().copied().flatten().chain(list);
             let known = known.find(|it| reaches(it, id));
             entries.push(known.map_or_else(|| list_entry(name, bus_port(id)), String::clone));
+        }
+        if !is_accepted(&entries) {
+            return Err(
+                "the addresses in 'durable-nodes' do not lead to the remaining voters. Run this \
+                 command on a host that reaches them"
+                    .into(),
+            );
         }
         return Err(format!(
             "start {} with 'durable-nodes {}'",

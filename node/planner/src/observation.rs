@@ -50,6 +50,23 @@ impl Observation {
             || own.iter().any(|it| it == address || *it == resolved)
     }
 
+    /// Returns the addresses at which the nodes in a server's `durable-nodes` may answer.
+    fn listed_addresses(&self, report: &NodeReport) -> Vec<String> {
+        let mut addresses = Vec::new();
+        for entry in report.durable_nodes.iter().filter(|_| !report.is_cluster) {
+            addresses.push(listed_address(entry).to_owned());
+            let known = report.known().filter(|_| self.is_tls);
+            let mut tls = Vec::from_iter(known.filter_map(|it| it.tls_address_for(entry)));
+            // Nodes on other hosts can have the same bus port, but another TLS port.
+            let is_known = |it: &String| report.known().any(|me| me.addresses(true).contains(it));
+            if tls.iter().any(is_known) {
+                tls.retain(is_known);
+            }
+            addresses.extend(tls);
+        }
+        addresses
+    }
+
     /// Returns the address and report of each seed, and of each node that is known to a seed
     /// directly or indirectly. This omits an unrelated node that has taken over a member's address.
     pub fn reports(&self) -> Vec<(&str, &NodeReport)> {
@@ -67,8 +84,8 @@ impl Observation {
             let members = report.logs.iter().flat_map(|log| &log.members);
             let peers = report.peers.iter().map(|peer| &peer.id);
             // A listed node that has not joined, or has data of its own, is on no member's bus.
-            let entries = report.durable_nodes.iter().filter(|_| !report.is_cluster);
-            let listed = entries.filter_map(|entry| self.report_at(listed_address(entry)));
+            let addresses = self.listed_addresses(report);
+            let listed = addresses.iter().filter_map(|it| self.report_at(it));
             let listed = listed.filter(|it| it.me.is_durable && !it.is_cluster);
             let known = peers.chain(members.map(|member| &member.id));
             let known = known.chain(listed.map(|it| &it.me.id));
@@ -89,11 +106,7 @@ impl Observation {
             for peer in report.peers.iter().filter(|it| !answered.contains(&it.id)) {
                 pending.extend(peer.addresses(self.is_tls).into_iter().find(is_new));
             }
-            for entry in report.durable_nodes.iter().filter(|_| !report.is_cluster) {
-                pending.insert(listed_address(entry).to_owned());
-                let known = report.known().filter(|_| self.is_tls);
-                pending.extend(known.filter_map(|it| it.tls_address_for(entry)));
-            }
+            pending.extend(self.listed_addresses(report));
         }
         pending.into_iter().filter(is_new).collect()
     }

@@ -605,6 +605,32 @@ fn an_abandoned_replacement_does_not_block_the_next_one_in_a_server() {
 }
 
 #[test]
+fn the_list_of_a_new_node_must_suit_the_members() {
+    let outcome = |current: &str, new: &str| {
+        let list = |text: &str| Vec::from_iter(text.split(' ').map(String::from));
+        let mut cluster = World::cluster(&["a1 b1 w1"])
+            .with_empty("b9")
+            .with_all(|it| (it.is_cluster, it.durable_nodes) = (false, list(current)))
+            .with("b9", |it| it.durable_nodes = list(new))
+            .observe();
+        for node in cluster.nodes.values_mut() {
+            node.peer.bus_port = 16379;
+        }
+        let shape = edit::replace_node(&cluster, "b1:6379", "b9:6379");
+        shape.map_or_else(|error| error, |it| it.durable_nodes.join(" "))
+    };
+    let current = "a1:6379 b1:6379 w1:6379";
+    let respelled = "a1:6379@16379 w1:6379@16379 b9:6379";
+    assert_eq!(outcome(current, respelled), respelled);
+    assert_eq!(
+        outcome(current, "a1:6379 w1:6379@7 b9:6379"),
+        "start b9:6379 with 'durable-nodes a1:6379 w1:6379 b9:6379'"
+    );
+    let error = outcome("x:1 y:1 z:1", "a1:6379 w1:6379 b9:6379");
+    assert!(error.contains("do not lead to the remaining"), "{error}");
+}
+
+#[test]
 fn a_shard_that_stays_after_its_drain_releases_a_shared_witness() {
     let mut shape = declared(&TWO[..1]);
     shape.keeps_drained = true;
