@@ -177,7 +177,7 @@ fn keeps_proxies(shape: &Shape, cluster: &Cluster, steps: &[Step]) -> Result<(),
     match nodes.find(|it| it.reports(NodeReport::strands_proxy)) {
         Some(Node { name, .. }) => Err(format!(
             "a proxy is connected to {name} without TLS, and could not reconnect. Restart the \
-             proxies with --tls and the nodes' TLS ports first, or pass --force"
+             proxies with --tls and the nodes' TLS ports first"
         )),
         None => Ok(()),
     }
