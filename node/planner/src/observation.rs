@@ -50,7 +50,8 @@ impl Observation {
             || own.iter().any(|it| it == address || *it == resolved)
     }
 
-    /// Returns the addresses at which the nodes in a server's `durable-nodes` may answer.
+    /// Returns the addresses at which the nodes in a server's `durable-nodes` may answer. The TLS
+    /// addresses are inferred, so an unrelated node may answer there.
     fn listed_addresses(&self, report: &NodeReport) -> Vec<String> {
         let mut addresses = Vec::new();
         for entry in report.durable_nodes.iter().filter(|_| !report.is_cluster) {
@@ -84,8 +85,8 @@ impl Observation {
             let members = report.logs.iter().flat_map(|log| &log.members);
             let peers = report.peers.iter().map(|peer| &peer.id);
             // A listed node that has not joined, or has data of its own, is on no member's bus.
-            let addresses = self.listed_addresses(report);
-            let listed = addresses.iter().filter_map(|it| self.report_at(it));
+            let entries = report.durable_nodes.iter().filter(|_| !report.is_cluster);
+            let listed = entries.filter_map(|entry| self.report_at(listed_address(entry)));
             let listed = listed.filter(|it| it.me.is_durable && !it.is_cluster);
             let known = peers.chain(members.map(|member| &member.id));
             let known = known.chain(listed.map(|it| &it.me.id));
