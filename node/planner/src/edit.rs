@@ -356,8 +356,7 @@ fn new_node_list(
     // The nodes connect to the bus port of an entry.
     let reaches = |entry: &String, id: &str| {
         names(entry, id)
-            && (id == new.id()
-                || current.iter().any(|it| has_entry(it, entry))
+            && (id != new.id() && current.iter().any(|it| has_entry(it, entry))
                 || listed_bus(entry).is_some_and(|it| [it.1, 0].contains(&bus_port(id))))
     };
     let is_listed = |id: &&str| list.iter().any(|entry| reaches(entry, id));

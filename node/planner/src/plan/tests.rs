@@ -622,10 +622,12 @@ fn the_list_of_a_new_node_must_suit_the_members() {
     let current = "a1:6379 b1:6379 w1:6379";
     let respelled = "a1:6379@16379 w1:6379@16379 b9:6379";
     assert_eq!(outcome(current, respelled), respelled);
-    assert_eq!(
-        outcome(current, "a1:6379 w1:6379@7 b9:6379"),
-        "start b9:6379 with 'durable-nodes a1:6379 w1:6379 b9:6379'"
-    );
+    for wrong_port in ["a1:6379 w1:6379@7 b9:6379", "a1:6379 w1:6379 b9:6379@7"] {
+        assert_eq!(
+            outcome(current, wrong_port),
+            "start b9:6379 with 'durable-nodes a1:6379 w1:6379 b9:6379'"
+        );
+    }
     let error = outcome("x:1 y:1 z:1", "a1:6379 w1:6379 b9:6379");
     assert!(error.contains("do not lead to the remaining"), "{error}");
 }

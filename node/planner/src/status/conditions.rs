@@ -76,7 +76,8 @@ pub(super) fn explain(condition: &Reported) -> (&'static str, &'static str) {
         ),
         Unlisted => (
             "is missing from its own durable-nodes",
-            "Stop it if it has been replaced. Otherwise correct that directive.",
+            "Stop it if it has been replaced. Otherwise correct that directive. Write its entry as \
+             HOST:PORT@BUSPORT if its cluster-port is not PORT plus 10000.",
         ),
         Removed => (
             "has been removed from its shard",

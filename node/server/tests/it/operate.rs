@@ -485,9 +485,9 @@ fn a_node_of_a_server_is_replaced_after_the_plain_ports_are_closed() {
         holdfast(it, &status).output().unwrap().status.success()
     });
 
-    // The members would reject this list, and it has the wrong bus ports.
+    // The members would reject this list, and all its bus ports are wrong.
     let entry = format!("{d}@{}", cluster.cluster_port(new));
-    cluster.configure(new, &format!("durable-nodes {b} {witness} {entry}"));
+    cluster.configure(new, &format!("durable-nodes {b} {witness} {d}"));
     cluster.spawn(new);
     let replace = format!("node replace {a} --with {d} --yes");
     let dry_run = format!("{replace} --dry-run");
