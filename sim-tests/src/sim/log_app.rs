@@ -109,6 +109,11 @@ impl App for LogApp {
     async fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> io::Result<()> {
         let file = self.disk.open(&snapshot.path, OpenMode::Read).await?;
         let bytes = file.read_at(0, snapshot.len as usize).await?;
+        // The file can be damaged after the log has verified it. The real node detects that by the
+        // checksum of the RDB format.
+        if snapshot.checksum() != Some(crc32c::crc32c(&bytes)) {
+            return Err(io::Error::other("the snapshot's checksum does not match"));
+        }
         let bad = || io::Error::other("not a snapshot");
         let text = String::from_utf8(bytes).map_err(|_| bad())?;
         let (chain, states) = text.split_once('\n').ok_or_else(bad)?;
