@@ -21,7 +21,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 const PORT: u16 = 7001;
 const OBJECTS: u32 = 8;
@@ -40,6 +40,22 @@ struct NodeHandle {
 /// Handles to the running processes, by node index.
 #[derive(Clone, Default)]
 struct NodeHandles(Arc<Mutex<BTreeMap<usize, NodeHandle>>>, Arc<Mutex<Cut>>);
+
+/// How often each node has had to join again, by node index.
+#[derive(Clone, Default)]
+struct Rejoins(Arc<Mutex<BTreeMap<usize, u8>>>);
+
+impl Rejoins {
+    fn count(&self, node: usize) -> u8 {
+        let counts = self.0.lock().unwrap_or_else(|e| e.into_inner());
+        counts.get(&node).copied().unwrap_or(0)
+    }
+
+    fn add(&self, node: usize) {
+        let mut counts = self.0.lock().unwrap_or_else(|e| e.into_inner());
+        *counts.entry(node).or_default() += 1;
+    }
+}
 
 /// A partition that also separates some clients from the isolated leader.
 #[derive(Clone, Copy, Default)]
@@ -93,8 +109,10 @@ impl NodeHandles {
     }
 }
 
-fn node_id(index: usize) -> MemberId {
-    MemberId([index as u8 + 1; 20])
+fn node_id(index: usize, rejoins: u8) -> MemberId {
+    let mut id = [index as u8 + 1; 20];
+    id[19] += rejoins;
+    MemberId(id)
 }
 
 fn name(index: usize) -> NodeId {
@@ -127,17 +145,21 @@ impl Links for Addresses {
     }
 }
 
-fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
+/// Returns a node's configuration. Each time it joins again, it has a new id and an empty directory.
+fn config(plan: &Plan, machine: &Machine, rejoins: u8) -> GroupConfig {
     let role = if plan.witness && machine.index + 1 == plan.nodes() {
         Role::Witness
     } else {
         Role::Data
     };
-    let dir = PathBuf::from("/data/raft");
+    let dir = PathBuf::from(match rejoins {
+        0 => "/data/raft".into(),
+        _ => format!("/data/raft-{rejoins}"),
+    });
     let mut c = GroupConfig::new(
         ShardId([9; 20]),
         name(machine.index),
-        node_id(machine.index),
+        node_id(machine.index, rejoins),
         role,
         dir,
     );
@@ -173,9 +195,26 @@ async fn start_group<A: App>(
     Group::start(config, disk, app(), server).await
 }
 
+/// Asks to join the group through `others`. Returns only if the node turns out not to be a member.
+async fn join_until_removed(group: &Group, others: &[NodeId]) {
+    while group.join(others).await.is_err() && !group.removed().get() {
+        sleep(Duration::from_millis(200)).await;
+    }
+    if group.removed().wait_for(|removed| *removed).await.is_err() {
+        // The group has stopped.
+        std::future::pending().await
+    }
+}
+
 /// Runs one process from start to exit.
-async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Machine) {
-    let config = config(&world.plan, &machine);
+async fn process(
+    world: World,
+    doors: NodeHandles,
+    rejoins: Rejoins,
+    ledger: Ledger,
+    machine: Machine,
+) {
+    let config = config(&world.plan, &machine, rejoins.count(machine.index));
     let (me, role) = (config.me, config.role);
     let addr = SocketAddr::new(machine.ip(), PORT);
     let disk: Arc<dyn Disk> = Arc::new(machine.disk.clone());
@@ -200,7 +239,9 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
         }
     };
     let (requests, incoming) = mpsc::unbounded_channel();
+    let exit = Arc::new(Notify::new());
     let join = |group: Group| {
+        let (world, rejoins, exit) = (world.clone(), rejoins.clone(), exit.clone());
         let index = machine.index;
         let nodes = world.plan.nodes();
         doors.set(
@@ -218,9 +259,17 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
                 return;
             }
             let others: Vec<NodeId> = (0..nodes).filter(|n| *n != index).map(name).collect();
-            while group.join(&others).await.is_err() {
-                sleep(Duration::from_millis(200)).await;
+            join_until_removed(&group, &others).await;
+            // No plan removes a member, but the entry that adds a learner can be lost before it
+            // commits. The node then starts afresh, as a real one does when it is added again.
+            let members = group.status().members;
+            if members.iter().any(|it| it.node == me && it.voter) {
+                let problem = format!("n{index} was removed although it is a voter");
+                world.record.problem(world.now_us(), problem);
             }
+            world.note(format_args!("n{index} is not a member, and joins again"));
+            rejoins.add(index);
+            exit.notify_one();
         });
     };
     if role == Role::Witness {
@@ -230,7 +279,11 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
         let mut failed = group.failed();
         join(group);
         // When the group fails, the process exits and is restarted, like the real server.
-        let _ = failed.wait_for(Option::is_some).await;
+        tokio::select! {
+            biased;
+            _ = failed.wait_for(Option::is_some) => {}
+            () = exit.notified() => {}
+        }
     } else {
         let (app, events) = LogApp::new(disk.clone());
         let start = async {
@@ -247,7 +300,11 @@ async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Mach
             start,
             incoming,
         );
-        machine.stalls.run(Thread::Executor, Box::pin(app)).await;
+        tokio::select! {
+            biased;
+            () = machine.stalls.run(Thread::Executor, Box::pin(app)) => {}
+            () = exit.notified() => {}
+        }
     }
     server.stop().await;
 }
@@ -433,8 +490,10 @@ pub async fn run(plan: Plan, record: Recorder) {
     let cell: Arc<OnceLock<World>> = Arc::default();
     let world = {
         let (cell, doors, ledger) = (cell.clone(), doors.clone(), ledger.clone());
+        let rejoins = Rejoins::default();
         World::new(plan, record, move |machine| {
             let (cell, doors, ledger) = (cell.clone(), doors.clone(), ledger.clone());
+            let rejoins = rejoins.clone();
             Box::pin(async move {
                 while cell.get().is_none() {
                     sleep(Duration::from_millis(1)).await;
@@ -442,7 +501,7 @@ pub async fn run(plan: Plan, record: Recorder) {
                 let Some(world) = cell.get().cloned() else {
                     return;
                 };
-                process(world, doors, ledger, machine).await;
+                process(world, doors, rejoins, ledger, machine).await;
             })
         })
     };
