@@ -3,7 +3,7 @@
 #   docker run -p 6379:6379 -v data:/data holdfast --appendonly yes
 #   docker run -p 6379:6379 -v ./holdfast.conf:/etc/holdfast.conf holdfast /etc/holdfast.conf
 #   docker run -it --network host holdfast valkey-cli
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked --package holdfast-server

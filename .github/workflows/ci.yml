@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 120
     # `.ci/tools` installs Debian's packages.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Some tests create namespaces, to fill a small tmpfs or to run as process 1. Docker's seccomp
       # profile allows that only with this capability, and its AppArmor profile forbids all mounts.
       options: --init --cap-add SYS_ADMIN --security-opt apparmor=unconfined
@@ -30,18 +30,9 @@ jobs:
       - run: rustup component add clippy rustfmt
       - run: .ci/run
 
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    container: rust:1.91-bookworm
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: cargo check --locked --workspace --all-targets
-
   release:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-    needs: [test, oldest-rust]
+    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:

@@ -86,11 +86,10 @@ fn begun(args: &[&[u8]]) -> Option<ImportNotice> {
             at += 2;
         } else if word.eq_ignore_ascii_case(b"slotsrange") {
             let numbers: Vec<u16> = rest.iter().map_while(|word| number(word)).collect();
-            let pairs = numbers.chunks_exact(2);
-            if !pairs.remainder().is_empty() {
+            let (pairs, []) = numbers.as_chunks::<2>() else {
                 return None;
-            }
-            let ranges: Vec<(u16, u16)> = pairs.map(|pair| (pair[0], pair[1])).collect();
+            };
+            let ranges: Vec<(u16, u16)> = pairs.iter().map(|pair| (pair[0], pair[1])).collect();
             slots = Some(SlotRanges::new(&ranges).ok()?);
             at += 1 + numbers.len();
         } else {

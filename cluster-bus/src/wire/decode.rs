@@ -380,8 +380,10 @@ fn decode_ping<'a>(packet: &'a [u8], data: &'a [u8]) -> Result<PingBody<'a>, Dro
         return Err(DropReason::LengthMismatch);
     }
     let gossip: Result<Vec<_>, DropReason> = entries
-        .chunks_exact(GOSSIP_LEN)
-        .map(decode_gossip)
+        .as_chunks::<GOSSIP_LEN>()
+        .0
+        .iter()
+        .map(|entry| decode_gossip(entry))
         .collect();
     Ok(PingBody {
         gossip: gossip.ok(),

@@ -150,7 +150,7 @@ impl Table {
     /// Returns `argv` with a renamed command's original name restored, or `None` if it was called
     /// by that name. `id` identifies the command or subcommand.
     #[inline]
-    pub fn own_words<'a>(&self, id: u16, argv: &[&'a [u8]]) -> Option<SmallVec<[&'a [u8]; 16]>> {
+    pub fn own_words<'a>(&self, id: u16, argv: &[&'a [u8]]) -> Option<SmallVec<&'a [u8], 16>> {
         if !self.is_renamed {
             return None;
         }

@@ -51,7 +51,10 @@ fn load(name: &str) -> Result<Option<Locale>, String> {
     match locale.is_null() {
         true => Err(invalid()),
         // `C.UTF-8` orders by code point, which in UTF-8 is the order of the bytes.
-        false => Ok(Some(Locale(locale)).filter(|_| !matches!(name, "C.UTF-8" | "C.utf8"))),
+        false => {
+            let locale = Locale(locale);
+            Ok((!matches!(name, "C.UTF-8" | "C.utf8")).then_some(locale))
+        }
     }
 }
 

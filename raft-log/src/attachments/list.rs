@@ -46,9 +46,11 @@ impl AttachmentMeta {
             checksum: one.get_u32_le(),
         };
         let all: Vec<_> = data
-            .chunks_exact(ENCODED_BYTES)
+            .as_chunks::<ENCODED_BYTES>()
+            .0
+            .iter()
             .take(COUNT_MAX)
-            .map(decode)
+            .map(|one| decode(one))
             .collect();
         let is_valid = all.len() * ENCODED_BYTES == data.len()
             && all.is_sorted_by(|a, b| a.id < b.id)

@@ -606,7 +606,9 @@ fn value(entry: &Reply, name: &str) -> Option<String> {
             .find(|(field, _)| text(field) == name)
             .map(|(_, value)| text(value)),
         Reply::Array(fields) => fields
-            .chunks_exact(2)
+            .as_chunks::<2>()
+            .0
+            .iter()
             .find(|pair| text(&pair[0]) == name)
             .map(|pair| text(&pair[1])),
         _ => None,

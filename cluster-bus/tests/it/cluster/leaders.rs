@@ -530,8 +530,8 @@ fn three_quorum_shards() -> World {
         follow(&mut world, n + 1, n, n, third(n as u16 / 2));
     }
     world.run(4000);
-    for n in 0..6 {
-        assert!(world.buses[n].is_ok() && world.buses[n].serves());
+    for bus in &world.buses[..6] {
+        assert!(bus.is_ok() && bus.serves());
     }
     world.agreed(16383, 4);
     world
@@ -658,8 +658,7 @@ fn primary_with_quorum_is_trusted_on_first_message() {
     world.kill(4);
     lead(&mut world, 5, 4, third(2));
     world.run(6000);
-    for n in 0..4 {
-        let bus = &world.buses[n];
+    for (n, bus) in world.buses[..4].iter().enumerate() {
         assert!(!bus.is_ok() && bus.node(&name(4)).unwrap().failed, "{n}");
         assert!(bus.serves(), "it still serves its own slots");
         assert!(bus.node(&name(5)).unwrap().failed);

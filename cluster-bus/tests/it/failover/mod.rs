@@ -35,9 +35,7 @@ fn cluster(primaries: usize, of: &[usize], cfg: impl Fn(usize) -> BusConfig) -> 
         world.settle();
         assert_eq!(world.sources[replica], Some(*primary));
     }
-    for n in 0..primaries {
-        world.offsets[n] = 100;
-    }
+    world.offsets[..primaries].fill(100);
     world.run(12_000);
     for bus in &world.buses {
         assert!(

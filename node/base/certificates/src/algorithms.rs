@@ -21,13 +21,22 @@ const ECDSA_SHA224: AlgorithmIdentifier =
 const RSA_PKCS1_SHA224: AlgorithmIdentifier =
     AlgorithmIdentifier::from_slice(b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0e\x05\x00");
 
+/// Returns ring's own crypto provider, without the additions of [`provider`].
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but needs less CPU time than aws-lc-rs"
+)]
+pub fn ring_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Returns the crypto provider for all TLS connections: ring plus additional certificate
 /// algorithms.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,
         key_provider: &Signers,
-        ..rustls::crypto::ring::default_provider()
+        ..ring_provider()
     }
 }
 
@@ -116,7 +125,7 @@ static PSS_KEYS: [Algorithm; 3] = [
 type Verifier = &'static dyn SignatureVerificationAlgorithm;
 
 static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
-    let ring = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let ring = ring_provider().signature_verification_algorithms;
     let mut all = ring.all.to_vec();
     all.extend::<[Verifier; 9]>([
         &P256_SHA224,

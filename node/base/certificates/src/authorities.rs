@@ -74,7 +74,7 @@ impl Authorities {
             let key = path::key_of(anchor).ok()?;
             let reason = check_key(&key, Signs::Certificates, &self.algorithms).err()?;
             let parsed = authority.parsed.as_ref();
-            let name = parsed.map(|it| it.tbs_certificate.subject.to_string());
+            let name = parsed.map(|it| it.tbs_certificate().subject().to_string());
             Some((name.unwrap_or_default(), reason))
         })
         .collect()
@@ -142,8 +142,8 @@ impl Authorities {
     fn self_signed(&self, leaf: &CertificateDer<'_>) -> Option<&Certificate> {
         let same = self.certificates.iter().find(|a| a.der == *leaf)?;
         let parsed = same.parsed.as_ref()?;
-        let body = &parsed.tbs_certificate;
-        (body.issuer == body.subject).then_some(parsed)
+        let body = parsed.tbs_certificate();
+        (body.issuer() == body.subject()).then_some(parsed)
     }
 
     /// Returns the CAs whose subject equals the DER-encoded `name`.

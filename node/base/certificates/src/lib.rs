@@ -18,7 +18,7 @@ mod rsa_keys;
 mod signers;
 mod unsupported;
 
-pub use algorithms::provider;
+pub use algorithms::{provider, ring_provider};
 pub use authorities::{Authorities, Usage};
 pub use identity::identity;
 pub use peers::{HostNames, Peers, verify_tls12, verify_tls13};

@@ -9,7 +9,7 @@ use webpki::{
 };
 use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
 use x509_cert::der::oid::AssociatedOid;
-use x509_cert::der::{Decode, Encode, Tag};
+use x509_cert::der::{Decode, Encode, Reader, SliceReader, Tag};
 use x509_cert::ext::pkix::{
     BasicConstraints, CertificatePolicies, ExtendedKeyUsage, InhibitAnyPolicy, KeyUsage,
     NameConstraints, PolicyConstraints, PolicyMappings, SubjectAltName,
@@ -33,15 +33,17 @@ pub(crate) fn verify(
     now: UnixTime,
     usage: Usage,
 ) -> Result<(), Error> {
-    let mut head = parsed(leaf)?;
+    let (mut head_der, mut head) = (leaf, parsed(leaf)?);
     check_leaf(&head, now, usage)?;
     let sent = intermediates.iter().take(INTERMEDIATES_MAX);
-    let sent: Vec<Certificate> = sent.filter_map(|der| parsed(der).ok()).collect();
+    let sent: Vec<_> = sent
+        .filter_map(|der| Some((der, parsed(der).ok()?)))
+        .collect();
     let mut reason = Error::UnknownIssuer;
     for below in 0..=sent.len() {
-        let name = encoded(&head.tbs_certificate.issuer)?;
+        let name = encoded(head.tbs_certificate().issuer())?;
         for anchor in authorities.named(&name) {
-            let signed = check_signature(authorities, &head, &key_of(anchor)?)
+            let signed = check_signature(authorities, head_der, &head, &key_of(anchor)?)
                 // Name constraints are too rare to implement here, so reject them. webpki enforces
                 // them on the paths it validates.
                 .and_then(|()| match anchor.name_constraints {
@@ -53,20 +55,20 @@ pub(crate) fn verify(
                 Err(e) => reason = e,
             }
         }
-        let issuer = sent.iter().find(|issuer| {
-            if issuer.tbs_certificate.subject != head.tbs_certificate.issuer {
+        let issuer = sent.iter().find(|(_, issuer)| {
+            if issuer.tbs_certificate().subject() != head.tbs_certificate().issuer() {
                 return false;
             }
             let signed = check_intermediate(issuer, below, now, usage)
-                .and_then(|()| encoded(&issuer.tbs_certificate.subject_public_key_info))
-                .and_then(|key| check_signature(authorities, &head, &key));
+                .and_then(|()| encoded(issuer.tbs_certificate().subject_public_key_info()))
+                .and_then(|key| check_signature(authorities, head_der, &head, &key));
             if let (Err(cause), Error::UnknownIssuer) = (&signed, &reason) {
                 reason = cause.clone();
             }
             signed.is_ok()
         });
         match issuer {
-            Some(issuer) => head = issuer.clone(),
+            Some(issuer) => (head_der, head) = issuer.clone(),
             None => break,
         }
     }
@@ -75,11 +77,11 @@ pub(crate) fn verify(
 
 fn parsed(der: &CertificateDer<'_>) -> Result<Certificate, Error> {
     let certificate = Certificate::from_der(der).map_err(|_| Error::BadDer)?;
-    let body = &certificate.tbs_certificate;
-    if body.extensions.is_some() && body.version != Version::V3 {
+    let body = certificate.tbs_certificate();
+    if body.extensions().is_some() && body.version() != Version::V3 {
         return Err(Error::UnsupportedCertVersion);
     }
-    if body.signature != certificate.signature_algorithm {
+    if body.signature() != certificate.signature_algorithm() {
         return Err(Error::SignatureAlgorithmMismatch);
     }
     Ok(certificate)
@@ -89,13 +91,13 @@ fn parsed(der: &CertificateDer<'_>) -> Result<Certificate, Error> {
 fn extension<'a, T: Decode<'a> + AssociatedOid>(
     certificate: &'a Certificate,
 ) -> Result<Option<T>, Error> {
-    let found = certificate.tbs_certificate.get::<T>();
+    let found = certificate.tbs_certificate().get_extension::<T>();
     Ok(found.map_err(|_| Error::BadDer)?.map(|(_, value)| value))
 }
 
 /// Checks the validity period and critical extensions, as required for every certificate in a path.
 fn check_any(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
-    let validity = &certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     let time = |t: x509_cert::time::Time| UnixTime::since_unix_epoch(t.to_unix_duration());
     let (not_before, not_after) = (time(validity.not_before), time(validity.not_after));
     if now < not_before {
@@ -123,7 +125,11 @@ fn check_any(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
         CRL_DISTRIBUTION_POINTS,
         OCSP_NO_CHECK,
     ];
-    let extensions = certificate.tbs_certificate.extensions.iter().flatten();
+    let extensions = certificate
+        .tbs_certificate()
+        .extensions()
+        .into_iter()
+        .flatten();
     match extensions
         .filter(|e| e.critical)
         .all(|e| KNOWN.contains(&e.extn_id))
@@ -175,7 +181,7 @@ fn check_intermediate(
 ) -> Result<(), Error> {
     check_any(certificate, now)?;
     check_extended_usage(certificate, usage)?;
-    if certificate.tbs_certificate.version != Version::V3 {
+    if certificate.tbs_certificate().version() != Version::V3 {
         return Err(Error::EndEntityUsedAsCa);
     }
     if extension::<NameConstraints>(certificate)?.is_some() {
@@ -196,11 +202,11 @@ pub(crate) fn check_authority(
         Ok(()) | Err(Error::UnsupportedCriticalExtension) => {}
         Err(e) => return Err(e),
     }
-    let body = &certificate.tbs_certificate;
-    match body.version {
+    let body = certificate.tbs_certificate();
+    match body.version() {
         Version::V3 => check_signer(certificate, below),
         // These versions have no CA flag. They count as a CA only if self-signed.
-        Version::V1 | Version::V2 if body.issuer == body.subject => Ok(()),
+        Version::V1 | Version::V2 if body.issuer() == body.subject() => Ok(()),
         Version::V1 | Version::V2 => Err(Error::EndEntityUsedAsCa),
     }
 }
@@ -226,23 +232,30 @@ pub(crate) fn key_of(anchor: &TrustAnchor<'_>) -> Result<Vec<u8>, Error> {
     key.and_then(|key| key.to_der()).map_err(|_| Error::BadDer)
 }
 
-/// Verifies the signature of `certificate` with the public key `key`.
+/// Returns the part of a certificate that its signature covers. Encoding the parsed certificate
+/// could give other bytes, because that changes the format of some dates.
+fn signed_part(der: &[u8]) -> x509_cert::der::Result<&[u8]> {
+    SliceReader::new(AnyRef::from_der(der)?.value())?.tlv_bytes()
+}
+
+/// Verifies the signature of `certificate`, which was parsed from `der`, with the public key `key`.
 fn check_signature(
     authorities: &Authorities,
+    der: &[u8],
     certificate: &Certificate,
     key: &[u8],
 ) -> Result<(), Error> {
-    let body = encoded(&certificate.tbs_certificate)?;
-    let signature = certificate.signature.as_bytes().ok_or(Error::BadDer)?;
-    let used = &certificate.signature_algorithm;
+    let body = signed_part(der).map_err(|_| Error::BadDer)?;
+    let signature = certificate.signature().as_bytes().ok_or(Error::BadDer)?;
+    let used = certificate.signature_algorithm();
     let parameters = used.parameters.as_ref().filter(|_| used.oid == PSS);
     if let Some(pss) = parameters.and_then(|it| PssParameters::parse(it.into())) {
-        let verified = pss.verify(key, &body, signature);
+        let verified = pss.verify(key, body, signature);
         return verified.ok_or(Error::InvalidSignatureForPublicKey);
     }
     let key = SubjectPublicKeyInfoDer::from(key);
     let key = RawPublicKeyEntity::try_from(&key)?;
-    let algorithm = encoded(&certificate.signature_algorithm)?;
+    let algorithm = encoded(certificate.signature_algorithm())?;
     let algorithm = AnyRef::from_der(&algorithm).map_err(|_| Error::BadDer)?;
     let all = authorities.algorithms().all;
     let unknown = UnsupportedSignatureAlgorithmContext {
@@ -254,7 +267,7 @@ fn check_signature(
         if known.signature_alg_id().as_ref() != algorithm.value() {
             continue;
         }
-        result = key.verify_signature(*known, &body, signature);
+        result = key.verify_signature(*known, body, signature);
         // One signature algorithm can be used with several curves, so try the next on a key
         // mismatch.
         if !matches!(

@@ -89,16 +89,16 @@ pub(crate) struct PssParameters {
 impl PssParameters {
     /// Parses the parameters. Returns `None` if they are malformed or unsupported.
     pub fn parse(parameters: AnyRef<'_>) -> Option<PssParameters> {
-        fn field<'a, T>(reader: &mut impl Reader<'a>, number: u8) -> der::Result<Option<T>>
+        fn field<'a, T>(reader: &mut impl Reader<'a>, number: u32) -> der::Result<Option<T>>
         where
-            T: der::DecodeValue<'a> + der::FixedTag,
+            T: der::DecodeValue<'a, Error = der::Error> + der::FixedTag + 'a,
         {
-            reader.context_specific(TagNumber::new(number), TagMode::Explicit)
+            reader.context_specific(TagNumber(number), TagMode::Explicit)
         }
         let fields = parameters.sequence(|reader| {
             let hash = field::<AlgorithmIdentifierRef<'_>>(reader, 0)?;
             let mask = field::<AlgorithmIdentifierRef<'_>>(reader, 1)?;
-            Ok((
+            der::Result::Ok((
                 hash,
                 mask,
                 field::<u16>(reader, 2)?,

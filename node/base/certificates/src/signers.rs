@@ -72,8 +72,8 @@ fn rsa_key(der: &PrivateKeyDer<'_>) -> Option<Key> {
     let (kind, pkcs1) = match der {
         PrivateKeyDer::Pkcs1(key) => (RSA, key.secret_pkcs1_der()),
         other => {
-            let info = pkcs8::PrivateKeyInfo::from_der(other.secret_der()).ok()?;
-            (info.algorithm.oid, info.private_key)
+            let info = pkcs8::PrivateKeyInfoRef::from_der(other.secret_der()).ok()?;
+            (info.algorithm.oid, info.private_key.as_bytes())
         }
     };
     let (algorithm, schemes) = match kind {
@@ -131,7 +131,7 @@ impl Signer for KeySigner {
                 signed.ok().map(|it| it.to_der().as_bytes().to_vec())
             }
             Secret::Rsa(key) => {
-                let random = &mut Random(rustls::crypto::ring::default_provider().secure_random);
+                let random = &mut Random(crate::ring_provider().secure_random);
                 macro_rules! with {
                     ($hash:ty) => {
                         key.sign_with_rng(random, Pss::<$hash>::new(), &<$hash>::digest(message))

@@ -6,7 +6,7 @@ use rustls::{CertificateError, Error, OtherError};
 use std::fmt;
 use std::sync::Arc;
 use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
-use x509_cert::der::{Decode, Encode, SliceReader};
+use x509_cert::der::{Decode, Encode, Reader, SliceReader};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
 /// OpenSSL's names for algorithms and curves. Others are shown only by their object identifier.
@@ -79,9 +79,9 @@ impl From<Unsupported> for Error {
 
 fn name(algorithm: &[u8]) -> String {
     let oid = SliceReader::new(algorithm).and_then(|mut reader| {
-        let oid = ObjectIdentifier::decode(&mut reader)?;
+        let oid: ObjectIdentifier = reader.decode()?;
         // For an elliptic curve key, report the curve, which is in the parameter.
-        Ok(ObjectIdentifier::decode(&mut reader).unwrap_or(oid))
+        Ok(reader.decode().unwrap_or(oid))
     });
     let Ok(oid) = oid.map(|oid| oid.to_string()) else {
         return "with a malformed identifier".into();

@@ -121,7 +121,7 @@ fn bytes_of(text: &[u8]) -> Option<[u8; 20]> {
         _ => None,
     };
     let mut id = [0; 20];
-    for (byte, pair) in id.iter_mut().zip(text.chunks_exact(2)) {
+    for (byte, pair) in id.iter_mut().zip(text.as_chunks::<2>().0) {
         *byte = digit(pair[0])? << 4 | digit(pair[1])?;
     }
     Some(id)
@@ -130,7 +130,7 @@ fn bytes_of(text: &[u8]) -> Option<[u8; 20]> {
 fn text_of(id: &[u8; 20]) -> [u8; ID_TEXT_LEN] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = [0; ID_TEXT_LEN];
-    for (pair, byte) in text.chunks_exact_mut(2).zip(id) {
+    for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(id) {
         pair[0] = DIGITS[usize::from(byte >> 4)];
         pair[1] = DIGITS[usize::from(byte & 15)];
     }

@@ -58,8 +58,8 @@ impl SlotSet {
     /// Creates a set from a bitmap in wire format.
     pub fn from_bitmap(bitmap: &[u8; BITMAP_LEN]) -> SlotSet {
         let mut words = [0; WORDS];
-        for (word, bytes) in words.iter_mut().zip(bitmap.chunks_exact(8)) {
-            *word = u64::from_le_bytes(bytes.try_into().unwrap_or_default());
+        for (word, bytes) in words.iter_mut().zip(bitmap.as_chunks::<8>().0) {
+            *word = u64::from_le_bytes(*bytes);
         }
         SlotSet {
             words: Arc::new(words),
@@ -77,8 +77,8 @@ impl SlotSet {
     pub fn equals_bitmap(&self, bitmap: &[u8; BITMAP_LEN]) -> bool {
         self.words
             .iter()
-            .zip(bitmap.chunks_exact(8))
-            .all(|(word, bytes)| word.to_le_bytes() == bytes)
+            .zip(bitmap.as_chunks::<8>().0)
+            .all(|(word, bytes)| word.to_le_bytes() == *bytes)
     }
 
     /// Returns `true` if `slot` is in the set. Always `false` for 16384 and above.

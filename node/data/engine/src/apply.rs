@@ -112,9 +112,9 @@ type Large = (usize, Arc<Vec<u8>>);
 /// Consecutive parsed commands.
 #[derive(Default)]
 struct Batch<'a> {
-    arguments: SmallVec<[&'a [u8]; 4 * BATCH_COMMANDS]>,
+    arguments: SmallVec<&'a [u8], { 4 * BATCH_COMMANDS }>,
     /// The range of each command in `arguments`.
-    commands: SmallVec<[Range<usize>; BATCH_COMMANDS]>,
+    commands: SmallVec<Range<usize>, BATCH_COMMANDS>,
 }
 
 impl<'a> Batch<'a> {

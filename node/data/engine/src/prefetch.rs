@@ -10,9 +10,9 @@ use crate::keyspace::{Place, place};
 #[derive(Debug, Default)]
 pub struct Prefetch {
     db: u16,
-    places: SmallVec<[Place; Engine::PREFETCH_MAX]>,
+    places: SmallVec<Place, { Engine::PREFETCH_MAX }>,
     /// The slot, group and position in the group of each entry.
-    entries: SmallVec<[(u16, usize, usize); Engine::PREFETCH_MAX]>,
+    entries: SmallVec<(u16, usize, usize), { Engine::PREFETCH_MAX }>,
 }
 
 impl Engine {

@@ -444,7 +444,7 @@ fn write_table(lua: Stack, form: Form, out: &mut ReplyWriter<'_>) -> bool {
 ///
 /// # Errors
 /// Fails if there are no arguments, or if one is neither a string nor a number.
-pub(crate) fn arguments<'a>(lua: Stack) -> Result<SmallVec<[&'a [u8]; 8]>, Raise> {
+pub(crate) fn arguments<'a>(lua: Stack) -> Result<SmallVec<&'a [u8], 8>, Raise> {
     let count = lua.top();
     if count == 0 {
         push_error(lua, b"Please specify at least one argument for this call");

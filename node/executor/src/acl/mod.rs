@@ -153,11 +153,12 @@ impl Access {
         let grace = self.grace.as_ref();
         let was_open = grace
             .is_some_and(|(former, until_ms)| former.is_empty() && core.now.mono_ms() < *until_ms);
-        let has_password = |pair: &[&[u8]]| {
+        let has_password = |pair: &[&[u8]; 2]| {
             is_sensitive(pair[0]) && self.users.authenticate(b"default", pair[1]).is_some()
         };
-        let is_valid =
-            was_open && entry.full_name == "config|set" && argv.chunks_exact(2).any(has_password);
+        let is_valid = was_open
+            && entry.full_name == "config|set"
+            && argv.as_chunks::<2>().0.iter().any(has_password);
         if is_valid {
             core.conns[id].auth.log_in(UserId::DEFAULT);
         }

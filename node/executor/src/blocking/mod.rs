@@ -595,7 +595,7 @@ impl BlockedClients {
         reply_bytes: usize,
     ) -> Option<bool> {
         let blocked = self.stop_waiting(core, id)?;
-        let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = blocked.argv.iter().map(|a| &a[..]).collect();
         let table = core.table;
         if let Some(entry) = table.find(&argv) {
             let cost = Cost {
@@ -636,7 +636,7 @@ impl BlockedClients {
         let is_serving = self.is_serving() || self.has_delayed();
         let blocked = core.conns.iter().filter_map(|c| match &c.state {
             State::Blocked(blocked) => {
-                let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();
+                let argv: SmallVec<&[u8], 16> = blocked.argv.iter().map(|a| &a[..]).collect();
                 let entry = core.table.find(&argv);
                 let writes = entry.is_none_or(|e| e.spec.flags.has(Flags::WRITE));
                 Some((
@@ -673,7 +673,7 @@ impl BlockedClients {
             return;
         };
         let is_served = |c: &Connection, argv: &[Argument], slot| {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             let entry = core.table.find(&argv);
             let writes = entry.is_none_or(|e| e.spec.flags.has(Flags::WRITE));
             let owner = routing.owner(slot).map(|owner| owner.node);
@@ -749,7 +749,7 @@ impl BlockedClients {
             let State::Blocked(blocked) = &c.state else {
                 return None;
             };
-            let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = blocked.argv.iter().map(|a| &a[..]).collect();
             let entry = core.table.find(&argv)?;
             let has_keys = !blocked.keys.is_empty();
             let stays = has_keys && c.options.readonly() && !entry.spec.flags.has(Flags::WRITE);

@@ -101,7 +101,7 @@ fn try_serve(ex: &mut Executor, id: ConnId, ready: Option<Type>) {
     };
     let (wanted, wakes) = (blocked.wanted, blocked.wakes);
     let argv = blocked.argv.clone();
-    let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+    let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
     let table = ex.core.table;
     let Some(entry) = table.find(&argv) else {
         return;

@@ -30,7 +30,7 @@ impl PageLimit {
 }
 
 /// The locations of words in a record.
-pub(crate) type Spans = SmallVec<[Range<usize>; 8]>;
+pub(crate) type Spans = SmallVec<Range<usize>, 8>;
 
 /// Formats a position as a stream ID.
 fn id_text(position: Position) -> String {

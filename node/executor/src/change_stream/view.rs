@@ -8,7 +8,7 @@ use holdfast_engine::spec::CommandSpec;
 use holdfast_engine::{Flags, Key, key_slot};
 use smallvec::SmallVec;
 
-pub(crate) type Words<'a> = SmallVec<[&'a [u8]; 8]>;
+pub(crate) type Words<'a> = SmallVec<&'a [u8], 8>;
 
 /// The visible part of an effect.
 pub(crate) struct Shown<'a> {
@@ -49,7 +49,7 @@ impl View<'_> {
     /// Returns what the user may see of an effect in database `db`.
     pub(crate) fn show<'a>(&self, db: u16, argv: Words<'a>) -> Option<Shown<'a>> {
         let spec = self.table.find(&argv).map(|it| it.spec);
-        let (mut keys, mut accesses) = (Words::new(), SmallVec::<[Access<'a>; 4]>::new());
+        let (mut keys, mut accesses) = (Words::new(), SmallVec::<Access<'a>, 4>::new());
         let is_restricted = !self.user.is_unrestricted();
         if let Some(spec) = spec {
             // The arguments match the key specs, since the primary has executed the command.
@@ -154,7 +154,7 @@ impl View<'_> {
     }
 }
 
-fn named_databases(spec: &CommandSpec, argv: &[&[u8]]) -> SmallVec<[u16; 2]> {
+fn named_databases(spec: &CommandSpec, argv: &[&[u8]]) -> SmallVec<u16, 2> {
     let mut named = SmallVec::new();
     if let Some(find) = spec.databases {
         find(argv, &mut |_, db| named.extend(u16::try_from(db).ok()));

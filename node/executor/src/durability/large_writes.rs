@@ -327,7 +327,7 @@ pub(crate) fn logs_first(ex: &mut Executor, id: ConnId, entry: &Entry, argv: &[&
 fn runs_scripts(core: &Core, id: ConnId, entry: &Entry) -> bool {
     let queue = core.conns.get(id).and_then(|c| c.transaction.multi());
     let is_script = |argv: &OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         core.table.find(&argv).is_some_and(|it| it.runs_scripts)
     };
     entry.runs_scripts

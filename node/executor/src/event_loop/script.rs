@@ -137,7 +137,7 @@ impl Executor {
 
     fn observe_script(&mut self, id: ConnId, measured: Measured, reply_start: usize) {
         let entry = self.core.table.entry(measured.entry);
-        let argv: SmallVec<[&[u8]; 16]> = measured.argv.iter().map(|arg| &arg[..]).collect();
+        let argv: SmallVec<&[u8], 16> = measured.argv.iter().map(|arg| &arg[..]).collect();
         let reply = self.core.conns.get(id).map(|c| &c.out);
         let bytes = reply.map_or(0, |out| out.bytes_since(reply_start));
         if reply.is_some_and(|out| out.buf.get(reply_start) == Some(&b'-')) {

@@ -127,7 +127,7 @@ pub(super) fn written_keys(
     true
 }
 
-fn borrowed(argv: &OwnedArgv) -> SmallVec<[&[u8]; 16]> {
+fn borrowed(argv: &OwnedArgv) -> SmallVec<&[u8], 16> {
     argv.iter().map(|it| &it[..]).collect()
 }
 
@@ -309,7 +309,7 @@ fn scan(ex: &mut Executor, id: ConnId) {
         match parser.parse(rest, &LIMITS) {
             Ok(Parse::Command { consumed }) => {
                 at += consumed as u64;
-                add(&parser.args(rest).collect::<SmallVec<[&[u8]; 16]>>(), at);
+                add(&parser.args(rest).collect::<SmallVec<&[u8], 16>>(), at);
             }
             Ok(Parse::Empty { consumed }) => at += consumed as u64,
             Ok(Parse::Incomplete { .. }) | Err(_) => break,

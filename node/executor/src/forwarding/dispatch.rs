@@ -50,7 +50,7 @@ fn is_barrier(entry: &Entry) -> bool {
 fn is_plain_transaction(core: &Core, id: ConnId) -> bool {
     let c = &core.conns[id];
     let is_plain = |argv: &OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         core.table
             .find(&argv)
             .is_some_and(|it| !is_barrier(it) || matches!(it.spec.name, "ping" | "echo"))
@@ -436,20 +436,20 @@ fn forwarding_refusal(ex: &mut Executor, id: ConnId, entry: &Entry) -> Option<Co
     let may_split = c.tracking.is_none();
     let (multi, mut db) = (c.transaction.take()?, c.db);
     let is_forwarded = |argv: &OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         (table.find(&argv)).is_some_and(|entry| may_forward_in_transaction(entry, is_server))
     };
     let last_forwarded = multi.queue.iter().rposition(is_forwarded);
     // A split transaction answers a denied command with its own error. That is not possible
     // with `SELECT`, on whose outcome the permissions of the later commands depend.
     let is_select = |argv: &OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         table.find(&argv).is_some_and(|it| it.selects_db())
     };
     let denial_aborts =
         !may_split || !ex.access.users.is_plain() && multi.queue.iter().any(is_select);
     let refusal = multi.queue.iter().enumerate().find_map(|(at, argv)| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         let entry = table.find(&argv)?;
         // In a cluster, only commands about the connection mean the same on every node.
         let is_local = matches!(entry.spec.at_proxy, AtProxy::Local);
@@ -535,7 +535,7 @@ pub(super) fn forward_command(
         && let Some(multi) = ex.core.conns.get_mut(id).and_then(|c| c.transaction.take())
     {
         for argv in &multi.queue {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = ex.core.table.find(&argv) {
                 note_forwarded_read(ex, id, entry, &argv, slot, &mut read);
                 note_forwarded_script(ex, entry, &argv);

@@ -15,7 +15,7 @@ use crate::connection::forward_queue::lane::{Command, Lane};
 use crate::connection::{ConnId, Connection};
 use crate::core::Core;
 use holdfast_resp::parse_i64;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A command or transaction with more arguments is not searched, and counts as writing its whole slot.
@@ -23,7 +23,7 @@ const ARGUMENTS_MAX: usize = 1024;
 
 /// A write's slot, one of its keys, and its number in the order of arrival.
 type Claim = (Option<u16>, Key, u64);
-type Keys = SmallVec<[Key; 4]>;
+type Keys = SmallVec<Key, 4>;
 
 /// A lane of a closed connection.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ fn find_keys(core: &Core, mut stored: &[u8]) -> Option<Keys> {
     while !stored.is_empty() {
         let argc = take_len(&mut stored)?;
         room = room.checked_sub(argc)?;
-        let mut argv = SmallVec::<[&[u8]; 16]>::new();
+        let mut argv = SmallVec::<&[u8], 16>::new();
         for _ in 0..argc {
             let len = take_len(&mut stored)?;
             let len = if len < SHARED_BYTES_MIN { len } else { 0 };
@@ -71,7 +71,7 @@ fn find_keys(core: &Core, mut stored: &[u8]) -> Option<Keys> {
 /// Returns the keys that a command may write, given the part of it that is stored in its lane.
 fn keys_of(core: &Core, command: &Command, stored: &[u8]) -> Keys {
     match command.writes() {
-        true => find_keys(core, stored).unwrap_or_else(|| smallvec![EVERY_KEY]),
+        true => find_keys(core, stored).unwrap_or_else(|| SmallVec::inline([EVERY_KEY])),
         false => Keys::new(),
     }
 }

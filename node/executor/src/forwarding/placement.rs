@@ -60,7 +60,7 @@ pub(crate) fn may_publish(table: &Table, c: &Connection, entry: &Entry) -> bool 
     let multi = c.transaction.multi();
     publishes(entry)
         || multi.iter().flat_map(|it| &it.queue).any(|argv| {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             table.find(&argv).is_some_and(publishes)
         })
 }
@@ -190,7 +190,7 @@ pub(super) fn situation(
     {
         let mut queued = Queued::default();
         for argv in &multi.queue {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&argv) {
                 at.is_served_here = is_served_here(entry, &argv);
                 queued.add(entry, &argv, &at);

@@ -472,7 +472,7 @@ fn on_transaction<'a>(
         let Ok(Parse::Command { consumed }) = parser.parse(&rest[end..], &frames::LIMITS) else {
             return Err(Invalid);
         };
-        let argv: SmallVec<[&[u8]; 16]> = parser.args(&rest[end..]).collect();
+        let argv: SmallVec<&[u8], 16> = parser.args(&rest[end..]).collect();
         // After a queued `RESET`, the other commands would run as the default user.
         let changes_user = |it: &Entry| it.spec.flags.has(Flags::NO_AUTH);
         if link.is_restricted() && ex.core.table.find(&argv).is_some_and(changes_user) {
@@ -496,7 +496,7 @@ fn on_transaction<'a>(
     queue.pop();
     // The client's node may run another release, or rename other commands.
     let is_known = |argv: &OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         ex.core.table.find(&argv).is_some_and(|it| {
             (it.subs.is_empty() || argv.len() == 1) && it.spec.arity_ok(argv.len())
         })

@@ -226,7 +226,7 @@ fn needs_round(core: &Core, c: &Connection, entry: &Entry, argv: &[&[u8]]) -> bo
         return entry.special != Special::Exec && is_replica_read(c, entry, argv);
     };
     let reads = |argv: &crate::connection::OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|it| &it[..]).collect();
         (core.table.find(&argv)).is_some_and(|entry| is_replica_read(c, entry, &argv))
     };
     // The conditions of `EXEC` read keys too.

@@ -83,7 +83,7 @@ fn write_command(
     };
     let sha = name.and_then(|_| sha_of(argv.get(1)?));
     if let Some((name, body)) = name.zip(sha.and_then(|it| scripts.cache.body(&it))) {
-        let mut eval = SmallVec::<[&[u8]; 16]>::from_slice(argv);
+        let mut eval = SmallVec::<&[u8], 16>::from(argv);
         (eval[0], eval[1]) = (name.as_bytes(), body);
         let entry = core.table.find(&eval).filter(|it| it.spec.name == name);
         if entry.is_some_and(|it| access.would_permit(core, id, it, &eval)) {
@@ -262,7 +262,7 @@ impl Forwarding {
 
         let (mut selects, mut needs_1_1) = (None, false);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&argv) {
                 traits.add(core, scripts, (entry, &argv));
                 selects = core.selected_by(entry, &argv).or(selects);
@@ -298,7 +298,7 @@ impl Forwarding {
         let mut ahead = Vec::new();
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             core.engine.offer(shared_buffers(argv));
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             let command = (core.table.find(&argv), &argv[..]);
             let sha = write_command(&mut encoder, core, (scripts, access), id, command);
             ahead.extend(sha);

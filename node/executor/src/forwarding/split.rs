@@ -27,7 +27,7 @@ pub(super) fn split_transaction(ex: &mut Executor, id: ConnId) -> Option<Box<Spl
     let mut queue = Vec::with_capacity(multi.queue.len());
     let mut db = ex.core.conns[id].db;
     multi.queue.retain_mut(|owned| {
-        let argv: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = owned.iter().map(|a| &a[..]).collect();
         let entry = table.find(&argv);
         let is_local = entry.is_some_and(|it| !may_forward_in_transaction(it, is_server));
         let denial = (entry.filter(|_| !is_local))

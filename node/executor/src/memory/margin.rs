@@ -89,7 +89,7 @@ fn publishes(entry: &Entry) -> bool {
 fn is_any_queued(core: &Core, id: ConnId, test: impl Fn(&Entry) -> bool) -> bool {
     let multi = core.conns.get(id).and_then(|c| c.transaction.multi());
     multi.into_iter().flat_map(|it| &it.queue).any(|argv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|it| &it[..]).collect();
         core.table.find(&argv).is_some_and(&test)
     })
 }

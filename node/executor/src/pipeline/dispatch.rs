@@ -165,7 +165,7 @@ impl Executor {
         let overhead = overhead_of(argv) + parser_bytes(argv.len());
         let _charge = self.core.budget.io.buffers.charge(bytes + overhead);
         self.core.engine.offer(shared_buffers(argv));
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         self.core.observer.start();
         self.core.observer.request_bytes = bytes_on_wire(&argv);
         if let Some(side) = self
@@ -343,7 +343,7 @@ impl Executor {
         entry.special == Special::Exec
             && queue.is_some_and(|m| {
                 m.queue.iter().any(|argv| {
-                    let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+                    let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
                     let entry = self.core.table.find(&argv);
                     entry
                         .is_some_and(|e| self.scripts.flags_of(&self.core, e, &argv).has_any(flags))
@@ -613,7 +613,7 @@ pub(super) fn have_all_flag(
         && (queue.is_none() || argv.len() == 1)
         && queue.is_none_or(|m| {
             m.queue.iter().all(|argv| {
-                let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+                let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
                 let entry = core.table.find(&argv);
                 entry.is_some_and(|e| scripts.flags_of(core, e, &argv).has(flag))
             })

@@ -322,7 +322,7 @@ impl Executor {
     fn process_found(&mut self, id: ConnId, batch: &Batch) -> usize {
         self.memory.headroom.check(&mut self.core);
         let mut at = 0;
-        let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
+        let mut argv: SmallVec<&[u8], 16> = SmallVec::new();
         self.core.observer.start_batch();
         for (i, command) in batch.commands.iter().enumerate() {
             if i > 0 && i % AHEAD_MAX == 0 && batch.commands.len() - i > 1 {
@@ -518,7 +518,7 @@ impl Executor {
                     break;
                 }
                 Ok(Parse::Command { consumed }) => {
-                    let argv: SmallVec<[&[u8]; 16]> = parser.args(&data[at..]).collect();
+                    let argv: SmallVec<&[u8], 16> = parser.args(&data[at..]).collect();
                     at += consumed;
                     self.core.observer.request_bytes = consumed;
                     self.core.observer.start();

@@ -221,7 +221,7 @@ impl Executor {
         let waits_for_key = !b.keys.is_empty();
         if waits_for_key && self.caching.is_active() {
             // The client may cache the timeout's reply.
-            let argv: SmallVec<[&[u8]; 16]> = b.argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = b.argv.iter().map(|a| &a[..]).collect();
             if let Some(Run::Data(command)) = self.core.table.find(&argv).map(|it| &it.run) {
                 self.caching.cache_read(&self.core, id, command, &argv);
             }

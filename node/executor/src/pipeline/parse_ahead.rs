@@ -37,8 +37,8 @@ pub(crate) fn before(step: usize, ago: usize, count: usize) -> Option<usize> {
 #[derive(Default)]
 pub(crate) struct Ahead<'a> {
     /// The arguments of all commands, concatenated.
-    pub(crate) argv: SmallVec<[&'a [u8]; GROUP_ARGS_MAX + AHEAD_ARGS_MAX]>,
-    pub(crate) commands: SmallVec<[Parsed; GROUP_MAX + AHEAD_MAX]>,
+    pub(crate) argv: SmallVec<&'a [u8], { GROUP_ARGS_MAX + AHEAD_ARGS_MAX }>,
+    pub(crate) commands: SmallVec<Parsed, { GROUP_MAX + AHEAD_MAX }>,
     /// Number of leading commands that [`Ahead::drop_rest`] retains.
     pub(crate) kept: usize,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Begun {
 #[derive(Default)]
 pub(crate) struct Group<'a> {
     pub(crate) ahead: Ahead<'a>,
-    pub(crate) begun: SmallVec<[Begun; GROUP_READS_MAX]>,
+    pub(crate) begun: SmallVec<Begun, GROUP_READS_MAX>,
     pub(crate) keys: Option<Prefetch>,
 }
 
@@ -193,7 +193,7 @@ fn split_length(input: &[u8], kind: u8) -> Option<(usize, &[u8])> {
 }
 
 /// The keys to prefetch for a batch of commands.
-pub(crate) struct Keys<'a>(pub SmallVec<[&'a [u8]; Engine::PREFETCH_MAX]>);
+pub(crate) struct Keys<'a>(pub SmallVec<&'a [u8], { Engine::PREFETCH_MAX }>);
 
 impl<'a> Keys<'a> {
     pub(crate) fn new() -> Self {
@@ -222,7 +222,7 @@ impl<'a> Keys<'a> {
                 only_key: Some(at), ..
             }) => self.push(batch.argv(i).nth(usize::from(*at)).as_ref()),
             entry => {
-                let argv: SmallVec<[&[u8]; 16]> = batch.argv(i).collect();
+                let argv: SmallVec<&[u8], 16> = batch.argv(i).collect();
                 self.add(entry, &argv);
             }
         }

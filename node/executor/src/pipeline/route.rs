@@ -559,7 +559,7 @@ impl Executor {
         }
         let mut db = c.db;
         for owned in c.transaction.multi().into_iter().flat_map(|m| &m.queue) {
-            let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
+            let queued: SmallVec<&[u8], 16> = owned.iter().map(|a| &a[..]).collect();
             if let Some(e) = self.core.table.find(&queued) {
                 if e.selects_db()
                     && let Some(selected) = queued.get(1).and_then(|n| holdfast_resp::parse_i64(n))
@@ -724,7 +724,7 @@ fn wants(
             wanted.keys.add(entry, argv);
         }
         for owned in queue.into_iter().flat_map(|m| &m.queue) {
-            let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
+            let queued: SmallVec<&[u8], 16> = owned.iter().map(|a| &a[..]).collect();
             if let Some(entry) = core.table.find(&queued) {
                 wanted.add(
                     mixed,

@@ -258,7 +258,7 @@ fn needs_index(core: &mut Core, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bo
         .filter(|_| entry.special == Special::Exec)
     {
         Some(multi) => multi.queue.iter().any(|argv| {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
             core.table.find(&argv).is_some_and(|it| is_early(it, &argv))
         }),
         None => is_early(entry, argv),

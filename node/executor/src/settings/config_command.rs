@@ -128,7 +128,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 /// Returns the names and values in a `CONFIG SET`.
 pub(super) fn pairs_of<'a>(argv: &[&'a [u8]]) -> Result<Vec<(&'a str, &'a str)>, String> {
     let mut pairs: Vec<(&str, &str)> = Vec::new();
-    for pair in argv[2..].chunks_exact(2) {
+    for pair in argv[2..].as_chunks::<2>().0 {
         let (Ok(name), Ok(value)) = (std::str::from_utf8(pair[0]), std::str::from_utf8(pair[1]))
         else {
             let name = String::from_utf8_lossy(pair[0]);

@@ -21,7 +21,7 @@ pub(crate) fn shared_directives(argv: &[&[u8]]) -> Vec<&'static str> {
 
 /// Returns whether a command is one that changes users or directives on all nodes.
 pub(crate) fn is_shared_change(core: &Core, argv: &[Argument]) -> bool {
-    let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
+    let argv: SmallVec<&[u8], 16> = argv.iter().map(|it| &it[..]).collect();
     match core.table.find(&argv).map(|entry| entry.spec.runs) {
         Some(Runs::Replicated) => true,
         Some(Runs::ReplicatedIf(is_shared)) => is_shared(&argv),
@@ -32,7 +32,7 @@ pub(crate) fn is_shared_change(core: &Core, argv: &[Argument]) -> bool {
 /// Returns the value that a command gives `replicate-settings`, if it sets that.
 pub(super) fn replication_switch(argv: &[impl Deref<Target = [u8]>]) -> Option<bool> {
     let is = |word: &[u8], text: &str| word.eq_ignore_ascii_case(text.as_bytes());
-    let mut pairs = argv.chunks_exact(2);
+    let mut pairs = argv.as_chunks::<2>().0.iter();
     // `CONFIG` itself may have been renamed.
     pairs.next().filter(|it| is(&it[1], "set"))?;
     let pair = pairs.rfind(|it| is(&it[0], "replicate-settings"))?;

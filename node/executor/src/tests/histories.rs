@@ -405,7 +405,7 @@ impl World {
                 // Entries may arrive before the group reports the new leader.
                 40..50 => self.learn(),
                 50..90 => {
-                    let leader = Some(OTHER).filter(|_| self.words.rng.below(4) > 0);
+                    let leader = (self.words.rng.below(4) > 0).then_some(OTHER);
                     self.group.play().follow(leader, self.term);
                     self.learn();
                 }

@@ -62,7 +62,7 @@ pub(crate) struct Fetches {
     /// The clients without a batch. Some may have stopped waiting.
     queue: VecDeque<ConnId>,
     /// The clients and batches that wait for each read.
-    reads: BTreeMap<RecordId, SmallVec<[(ConnId, u64); 1]>>,
+    reads: BTreeMap<RecordId, SmallVec<(ConnId, u64), 1>>,
     last_batch: u64,
     /// The cost of all batches.
     pinned: Account,
@@ -208,7 +208,7 @@ pub(super) fn each_command(
     each(db, entry, argv);
     if entry.special == Special::Exec {
         for argv in c.transaction.multi().into_iter().flat_map(|it| &it.queue) {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|it| &it[..]).collect();
+            let argv: SmallVec<&[u8], 16> = argv.iter().map(|it| &it[..]).collect();
             if let Some(entry) = table.find(&argv) {
                 each(db, entry, &argv);
                 db = db_after(db, databases, entry, &argv);
@@ -224,7 +224,7 @@ fn plan_batch(core: &mut Core, id: ConnId, pin: &Pin, needs: &mut Vec<ColdKey>) 
     let State::Parked(parked) = &c.state else {
         return 0;
     };
-    let argv: SmallVec<[&[u8]; 16]> = parked.argv.iter().map(|it| &it[..]).collect();
+    let argv: SmallVec<&[u8], 16> = parked.argv.iter().map(|it| &it[..]).collect();
     let Some(entry) = table.find(&argv) else {
         return 0;
     };
@@ -245,7 +245,7 @@ fn plan_batch(core: &mut Core, id: ConnId, pin: &Pin, needs: &mut Vec<ColdKey>) 
         && !input.is_empty()
         && let Ok(Parse::Command { consumed }) = parser.parse(input, &limits)
     {
-        let argv: SmallVec<[&[u8]; 16]> = parser.args(input).collect();
+        let argv: SmallVec<&[u8], 16> = parser.args(input).collect();
         if let Some(entry) = table.find(&argv).filter(|it| it.spec.arity_ok(argv.len())) {
             let known = needs.len();
             bytes += engine.cold_needs(entry.spec, &argv, db, 0, Mode::Apply, needs);

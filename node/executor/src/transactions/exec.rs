@@ -74,7 +74,7 @@ pub(super) fn exec(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         matches!(entry.run, Run::Server(_)) && !has_data
     };
     let in_turn = |argv: &OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         ex.core.table.find(&argv).is_some_and(is_plain)
     };
     let asks_cluster = |argv: &OwnedArgv| {
@@ -172,7 +172,7 @@ pub(crate) fn continue_transaction(
 }
 
 fn execute_queued(ex: &mut Executor, id: ConnId, argv: &OwnedArgv) {
-    let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+    let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
     match ex.core.table.find(&argv) {
         // The ACL rules may have changed since the command was queued.
         Some(entry) => match ex.permits(Caller::Exec, id, entry, &argv) {
@@ -241,7 +241,7 @@ fn count_slot_changes(ex: &mut Executor, id: ConnId, queue: &VecDeque<OwnedArgv>
         return 0;
     }
     let is_change = |argv: &&OwnedArgv| {
-        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let argv: SmallVec<&[u8], 16> = argv.iter().map(|a| &a[..]).collect();
         let found = ex.core.table.find(&argv);
         // Without Raft these need no commit, so the control thread answers them immediately.
         let change = found.filter(|entry| entry.spec.flags.has(Flags::CHANGES_SLOTS));

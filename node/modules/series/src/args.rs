@@ -106,8 +106,8 @@ fn labels(words: Words<'_>) -> Result<Option<Vec<Label>>, CmdError> {
     let Some(at) = find(words, "LABELS") else {
         return Ok(None);
     };
-    let pairs = words[at + 1..].chunks_exact(2);
-    let label = |pair: &[&[u8]]| {
+    let pairs = words[at + 1..].as_chunks::<2>().0.iter();
+    let label = |pair: &[&[u8]; 2]| {
         let is_wrong = pair[0].is_empty()
             || pair[1].is_empty()
             || pair[1].iter().any(|it| matches!(it, b'(' | b')' | b','));

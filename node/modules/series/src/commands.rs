@@ -441,12 +441,12 @@ pub fn madd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let mut is_plain = true;
     let mut reported = 0;
     call.reply_array(argv.len() / 3);
-    for (at, sample) in argv[1..].chunks_exact(3).enumerate() {
+    for (at, sample) in argv[1..].as_chunks::<3>().0.iter().enumerate() {
         let key = sample[0];
         let result = add_one(engine, call, (key, sample[1], sample[2]), &mut reported);
         let is_new = matches!(&result, Ok((_, _, Effect::Added, changes)) if changes.is_empty());
         if is_plain && !is_new {
-            for before in argv[1..].chunks_exact(3).take(at) {
+            for before in argv[1..].as_chunks::<3>().0.iter().take(at) {
                 let time = if before[1] == b"*" { &now } else { before[1] };
                 call.rewrite(&[b"TS.ADD", before[0], time, before[2]]);
             }

@@ -317,7 +317,9 @@ fn load_chunk(encoding: Encoding, items: &mut dyn LoadItems) -> Result<Chunk, St
         word.copied().map_or(0, u64::from_le_bytes)
     };
     let samples: Vec<_> = used
-        .chunks_exact(SAMPLE_BYTES)
+        .as_chunks::<SAMPLE_BYTES>()
+        .0
+        .iter()
         .map(|part| Sample {
             time: word(0, part),
             value: f64::from_bits(word(8, part)),

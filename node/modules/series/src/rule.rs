@@ -53,7 +53,7 @@ pub enum Change {
 }
 
 /// Changes, each with the index of its rule.
-pub type Changes = SmallVec<[(usize, Change); 1]>;
+pub type Changes = SmallVec<(usize, Change), 1>;
 
 impl Rule {
     pub fn new(to: &[u8], kind: Kind, buckets: Buckets) -> Rule {

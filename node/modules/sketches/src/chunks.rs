@@ -170,8 +170,8 @@ impl Chunks {
     /// Returns the index and value of the first non-zero byte at or after `from`.
     pub fn next_filled(&self, from: usize) -> Option<(usize, u8)> {
         let (first, skipped) = (from / CHUNK, from % CHUNK);
-        for number in first..self.chunks.len() {
-            let Some(chunk) = &self.chunks[number] else {
+        for (number, chunk) in self.chunks.iter().enumerate().skip(first) {
+            let Some(chunk) = chunk else {
                 continue;
             };
             let skipped = if number == first { skipped } else { 0 };

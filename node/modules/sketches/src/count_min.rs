@@ -242,7 +242,7 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let key = call.arg(1);
     let sketch = engine.write::<CountMin>(call, key)?.ok_or(NO_KEY)?;
-    let pairs = call.argv[2..].chunks_exact(2);
+    let pairs = call.argv[2..].as_chunks::<2>().0.iter();
     check_chunks(call, sketch, pairs.len() * sketch.depth as usize, 0)?;
     let mut increments = Vec::with_capacity(pairs.len());
     for pair in pairs {

@@ -408,8 +408,8 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
     let list = engine.write::<TopK>(call, key)?.ok_or(NO_KEY)?;
     check_chunks(call, list, call.argv.len() * list.depth as usize, 0)?;
-    let pairs = call.argv[2..].chunks_exact(2);
-    let sound = |pair: &&[&[u8]]| {
+    let pairs = call.argv[2..].as_chunks::<2>().0.iter();
+    let sound = |pair: &&[&[u8]; 2]| {
         let by = holdfast_resp::parse_i64(pair[1]);
         by.is_some_and(|by| (0..=INCREMENT_MAX).contains(&by))
     };

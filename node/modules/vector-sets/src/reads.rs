@@ -208,7 +208,7 @@ pub fn vrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let names = set
         .names_from(start)
-        .take_while(|name| (Bound::Unbounded, end).contains(name))
+        .take_while(|name| RangeBounds::<[u8]>::contains(&(Bound::Unbounded, end), *name))
         .take(usize::try_from(count).unwrap_or(usize::MAX));
     call.reply_array(names.clone().count());
     names.for_each(|name| call.reply_bulk(name));

@@ -13,10 +13,10 @@ use x509_cert::ext::pkix::name::GeneralName;
 /// cannot be parsed.
 pub(super) fn info(der: &CertificateDer<'_>) -> Option<CertificateInfo> {
     let certificate = Certificate::from_der(der).ok()?;
-    let body = &certificate.tbs_certificate;
-    let expires = body.validity.not_after.to_unix_duration().as_secs();
+    let body = certificate.tbs_certificate();
+    let expires = body.validity().not_after.to_unix_duration().as_secs();
     let mut serial = String::new();
-    for byte in body.serial_number.as_bytes() {
+    for byte in body.serial_number().as_bytes() {
         // Skip the leading zero that DER adds to keep the number positive.
         if !(serial.is_empty() && *byte == 0) {
             serial.push_str(&format!("{byte:02X}"));
@@ -37,11 +37,11 @@ pub(super) fn names(der: &CertificateDer<'_>) -> CertificateNames {
     let Ok(certificate) = Certificate::from_der(der) else {
         return names;
     };
-    let body = &certificate.tbs_certificate;
-    let mut parts = body.subject.0.iter().flat_map(|parts| parts.0.iter());
-    let common = parts.rfind(|part| part.oid == COMMON_NAME);
+    let body = certificate.tbs_certificate();
+    let parts = body.subject().iter();
+    let common = parts.filter(|part| part.oid == COMMON_NAME).last();
     names.common = common.map(|part| part.value.value().to_vec());
-    if let Ok(Some((_, others))) = body.get::<SubjectAltName>() {
+    if let Ok(Some((_, others))) = body.get_extension::<SubjectAltName>() {
         let uri = |name: &GeneralName| match name {
             GeneralName::UniformResourceIdentifier(uri) => Some(uri.as_bytes().to_vec()),
             _ => None,

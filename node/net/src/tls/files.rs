@@ -85,7 +85,7 @@ fn decrypt(text: &str, password: &str) -> Result<PrivateKeyDer<'static>, String>
     let end = text.find(END).map_or(text.len(), |at| at + END.len());
     // Pass only the PEM block to the decoder, without any surrounding text.
     let (_, der) = decode_vec(text[start..end].trim().as_bytes()).map_err(|e| e.to_string())?;
-    let sealed = pkcs8::EncryptedPrivateKeyInfo::from_der(&der).map_err(|e| e.to_string())?;
+    let sealed = pkcs8::EncryptedPrivateKeyInfoRef::from_der(&der).map_err(|e| e.to_string())?;
     let opened = sealed
         .decrypt(password.as_bytes())
         .map_err(|e| format!("it cannot be decrypted: {e}"))?;

@@ -201,7 +201,7 @@ impl Wire {
         // A batch stores argument positions as 32-bit offsets, so pass longer input to the executor
         // unparsed.
         let mut whole = data.len() > u32::MAX as usize;
-        let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
+        let mut argv: SmallVec<&[u8], 16> = SmallVec::new();
         while !whole && at < data.len() {
             let rest = &data[at..];
             match self.parser.parse(rest, &framing.limits) {

@@ -61,7 +61,7 @@ fn fields(reply: &Reply) -> BTreeMap<String, &Reply> {
         panic!("no pairs: {reply:?}")
     };
     let name = |name| text(name).expect("a name");
-    let pairs = pairs.chunks_exact(2);
+    let pairs = pairs.as_chunks::<2>().0.iter();
     pairs.map(|pair| (name(&pair[0]), &pair[1])).collect()
 }
 

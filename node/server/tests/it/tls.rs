@@ -326,9 +326,9 @@ fn client_certificates_are_required_as_configured() {
         roots
             .add(certificate(&authority.path("ca.crt")))
             .expect("added");
-        rustls::ClientConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
-        ))
+        rustls::ClientConfig::builder_with_provider(
+            Arc::new(holdfast_certificates::ring_provider()),
+        )
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_root_certificates(roots)
@@ -665,7 +665,7 @@ fn a_node_resumes_no_session_with_its_peers() {
     let authority = Authority::new();
     let (cluster, node) = one_node(&authority, &["cluster-enabled yes"]);
     let key = PrivateKeyDer::from_pem_file(authority.path("node.key")).expect("a key");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_certificates::ring_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

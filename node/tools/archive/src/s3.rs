@@ -60,6 +60,7 @@ fn environment() -> AmazonS3Builder {
 
 fn configure(options: &S3Options) -> Result<AmazonS3Builder, Error> {
     // This fails only if the process already has a provider.
+    #[expect(deprecated, reason = "the program's only cryptography library is ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut builder = environment();
     let get = |key| builder.get_config_value(&key).filter(|it| !it.is_empty());

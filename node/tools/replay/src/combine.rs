@@ -196,7 +196,7 @@ fn find_origins(
             match holdings_after(*history, base) {
                 Ok(earlier) => shard.holdings.prepend(earlier),
                 Err(error) => {
-                    fault = Some(error).filter(|_| lacks_owner);
+                    fault = lacks_owner.then_some(error);
                     break;
                 }
             }

@@ -1,9 +1,9 @@
 //! Tests of which certificates are trusted. Most are built directly because rcgen cannot create
 //! them.
 
+use holdfast_certificates::ring_provider;
 use holdfast_certificates::{Authorities, HostNames, Peers, Usage, identity};
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -13,16 +13,16 @@ use rustls::{
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use x509_cert::der::asn1::{BitString, ObjectIdentifier, OctetString, UtcTime};
+use x509_cert::Version;
+use x509_cert::der::asn1::{
+    AnyRef, BitString, GeneralizedTime, ObjectIdentifier, OctetString, UtcTime,
+};
 use x509_cert::der::oid::AssociatedOid;
-use x509_cert::der::{Decode, Encode};
+use x509_cert::der::{DateTime, Encode, Tag, TagNumber};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages};
 use x509_cert::name::Name;
-use x509_cert::serial_number::SerialNumber;
-use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
-use x509_cert::time::{Time, Validity};
-use x509_cert::{Certificate, TbsCertificate, Version};
+use x509_cert::spki::AlgorithmIdentifierOwned;
 
 const DAY: u64 = 24 * 3600;
 const NOW: u64 = 20_000 * DAY;
@@ -38,6 +38,8 @@ struct Made {
 struct Form {
     version: Version,
     days: std::ops::Range<u64>,
+    /// Whether the dates have four-digit years, which RFC 5280 reserves for those from 2050.
+    has_long_dates: bool,
     extensions: Vec<Extension>,
 }
 
@@ -46,6 +48,7 @@ fn v1() -> Form {
     Form {
         version: Version::V1,
         days: 19_990..20_010,
+        has_long_dates: false,
         extensions: Vec::new(),
     }
 }
@@ -90,45 +93,57 @@ fn make(name: &str, form: Form, signer: Option<&Made>) -> Made {
     let key = KeyPair::generate().expect("a key");
     let (issuer, signing) = signer.map_or((name, &key), |by| (&by.name, &by.key));
     let time = |day: u64| {
-        Time::UtcTime(UtcTime::from_unix_duration(Duration::from_secs(day * DAY)).expect("a time"))
+        let time = DateTime::from_unix_duration(Duration::from_secs(day * DAY)).expect("a time");
+        match form.has_long_dates {
+            true => der(&GeneralizedTime::from_date_time(time)),
+            false => der(&UtcTime::from_date_time(time).expect("a time")),
+        }
     };
     let named = |name: &str| Name::from_str(&format!("CN={name}")).expect("a name");
     let ecdsa_with_sha256 = AlgorithmIdentifierOwned {
         oid: ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.2"),
         parameters: None,
     };
-    let body = TbsCertificate {
-        version: form.version,
-        serial_number: SerialNumber::new(&[7]).expect("a number"),
-        signature: ecdsa_with_sha256.clone(),
-        issuer: named(issuer),
-        validity: Validity {
-            not_before: time(form.days.start),
-            not_after: time(form.days.end),
-        },
-        subject: named(name),
-        subject_public_key_info: SubjectPublicKeyInfoOwned::from_der(
-            &key.subject_public_key_info(),
-        )
-        .expect("a key"),
-        issuer_unique_id: None,
-        subject_unique_id: None,
-        extensions: (!form.extensions.is_empty()).then_some(form.extensions),
-    };
-    let signature = signing.sign(&body.to_der().expect("DER")).expect("signed");
-    let certificate = Certificate {
-        tbs_certificate: body,
-        signature_algorithm: ecdsa_with_sha256,
-        signature: BitString::from_bytes(&signature).expect("bits"),
-    };
-    let name = name.to_owned();
-    let der = certificate.to_der().expect("DER").into();
-    Made { der, name, key }
+    let mut fields = Vec::new();
+    if form.version != Version::V1 {
+        fields.push(explicit(0, &form.version));
+    }
+    fields.extend([
+        der(&7u8),
+        der(&ecdsa_with_sha256),
+        der(&named(issuer)),
+        sequence(&[time(form.days.start), time(form.days.end)]),
+        der(&named(name)),
+        key.subject_public_key_info(),
+    ]);
+    if !form.extensions.is_empty() {
+        fields.push(explicit(3, &form.extensions));
+    }
+    let body = sequence(&fields);
+    let signature = BitString::from_bytes(&signing.sign(&body).expect("signed")).expect("bits");
+    Made {
+        der: sequence(&[body, der(&ecdsa_with_sha256), der(&signature)]).into(),
+        name: name.to_owned(),
+        key,
+    }
+}
+
+fn der(value: &impl Encode) -> Vec<u8> {
+    value.to_der().expect("DER")
+}
+
+fn sequence(fields: &[Vec<u8>]) -> Vec<u8> {
+    der(&AnyRef::new(Tag::Sequence, &fields.concat()).expect("short"))
+}
+
+fn explicit(number: u32, value: &impl Encode) -> Vec<u8> {
+    let tag = TagNumber(number).context_specific(true);
+    der(&AnyRef::new(tag, &der(value)).expect("short"))
 }
 
 fn trusting(authorities: &[&Made]) -> Authorities {
     let all: Vec<_> = authorities.iter().map(|made| made.der.clone()).collect();
-    let trusted = Authorities::new(&all, &default_provider());
+    let trusted = Authorities::new(&all, &ring_provider());
     assert_eq!(trusted.count(), all.len());
     trusted
 }
@@ -178,6 +193,17 @@ fn v1_certificate_is_trusted_if_valid_and_signed_by_ca() {
     };
     let odd = make("node", extended, Some(&authority));
     refused("UnsupportedCertVersion", verify(&trusted, &[&odd]));
+}
+
+#[test]
+fn signature_covers_the_dates_as_they_were_encoded() {
+    let authority = make("authority", v3(vec![ca(None)]), None);
+    let form = Form {
+        has_long_dates: true,
+        ..v1()
+    };
+    let node = make("node", form, Some(&authority));
+    assert_eq!(verify(&trusting(&[&authority]), &[&node]), Ok(()));
 }
 
 #[test]
@@ -292,7 +318,7 @@ fn handshake(
     (client_shows, client_trusts): Side,
     (server_shows, server_trusts): Side,
 ) -> Result<(), Error> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(ring_provider());
     let client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[version])?
         .dangerous()
@@ -330,7 +356,7 @@ fn both_sides_must_have_the_keys_of_their_certificates() {
     let days = today - 1..today + 1;
     let authority = make("authority", on(days.clone(), v3(vec![ca(None)])), None);
     let node = make("node", on(days, v1()), Some(&authority));
-    let provider = default_provider();
+    let provider = ring_provider();
     let trusted = Arc::new(trusting(&[&authority]));
     let key = |of: &Made| PrivateKeyDer::try_from(of.key.serialize_der()).expect("a key");
     let chain = || vec![node.der.clone()];

@@ -76,7 +76,8 @@ impl Feed {
             self.shard.readers.hold(batch.next.index);
             // Order matters: the lease shows that no other node has acknowledged a write by this
             // time, and this node's acknowledged writes are then all applied.
-            let verified_ms = Some(self.now_ms()).filter(|_| self.has_lease());
+            let now_ms = self.now_ms();
+            let verified_ms = self.has_lease().then_some(now_ms);
             let last = self.applied()?;
             let mut share = Share {
                 permit: None,

@@ -220,8 +220,8 @@ pub(super) fn walk(
 fn keys(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let pattern = call.arg(1);
     let all = pattern == b"*";
-    let only_slot = Some(pattern)
-        .filter(|_| engine.config().cluster && !all)
+    let only_slot = (engine.config().cluster && !all)
+        .then_some(pattern)
         .and_then(pattern_slot);
     let mut buffer = Vec::new();
     let mut found = call.reply.part(&mut buffer);

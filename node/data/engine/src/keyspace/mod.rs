@@ -21,7 +21,7 @@ use hash::KeyHasher;
 use holdfast_heap::{Mover, Relocate};
 use holdfast_ids::{SLOTS, SlotSet};
 use slabs::Slabs;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use table::Table;
 use terms::{TermIndex, terms_in, terms_of};
 
@@ -256,7 +256,7 @@ impl Db {
                 self.fields.pairs_mut(slot as u16),
                 self.terms.pairs_mut(slot as u16),
             ];
-            let mut parts: SmallVec<[&mut dyn Relocate; 3]> = smallvec![table as _];
+            let mut parts: SmallVec<&mut dyn Relocate, 3> = SmallVec::inline([table as _]);
             parts.extend(indexes.into_iter().flatten().map(|it| it as _));
             mover.parts(&mut parts);
             return Some(0);

@@ -26,7 +26,7 @@ pub(crate) struct TermIndex {
 pub type KeyFilter = Box<dyn Fn(&[u8]) -> bool + Send>;
 
 /// Hashes of the terms of a value.
-pub(crate) type Terms = SmallVec<[u64; 6]>;
+pub(crate) type Terms = SmallVec<u64, 6>;
 
 #[inline]
 pub(crate) fn terms_of(hasher: KeyHasher, value: ValueRef<'_>) -> Terms {

@@ -17,7 +17,7 @@ pub struct Pin(Arc<()>);
 #[derive(Default)]
 pub(super) struct Pins {
     /// By the hash of the key's name.
-    all: IdMap<u64, SmallVec<[Weak<()>; 1]>>,
+    all: IdMap<u64, SmallVec<Weak<()>, 1>>,
     /// The number of additions until dropped pins are removed.
     left: usize,
 }

@@ -104,7 +104,7 @@ struct Step {
     overflow: Overflow,
 }
 
-fn steps(engine: &Engine, call: &Call<'_>) -> Result<SmallVec<[Step; 4]>, CmdError> {
+fn steps(engine: &Engine, call: &Call<'_>) -> Result<SmallVec<Step, 4>, CmdError> {
     let mut steps = SmallVec::new();
     let mut overflow = Overflow::Wrap;
     let mut i = 2;

@@ -254,7 +254,7 @@ fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     for key in keys {
         engine.read_str(call, key)?;
     }
-    let mut texts = SmallVec::<[_; 4]>::with_capacity(keys.len());
+    let mut texts = SmallVec::<_, 4>::with_capacity(keys.len());
     for key in keys {
         texts.push(match engine.peek_value(call, key)? {
             None => StrRef::Bytes(b"").text(),
@@ -262,7 +262,7 @@ fn bitop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             Some(_) => return Err(CmdError::WRONG_TYPE),
         });
     }
-    let views: SmallVec<[&[u8]; 4]> = texts.iter().map(|t| &**t).collect();
+    let views: SmallVec<&[u8], 4> = texts.iter().map(|t| &**t).collect();
     // The result of these operations is also part of the effects.
     let is_extended = matches!(op, Op::Diff | Op::Diff1 | Op::AndOr | Op::One);
     let longest = views.iter().map(|it| it.len()).max().unwrap_or(0);

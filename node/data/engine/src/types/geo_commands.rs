@@ -54,7 +54,7 @@ fn geoadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     // Execute and replicate the command as a `ZADD`.
     let mut argv: Vec<&[u8]> = vec![b"ZADD"];
     argv.extend(call.argv.get(1..start).unwrap_or_default());
-    for (score, place) in scores.iter().zip(places.chunks_exact(3)) {
+    for (score, place) in scores.iter().zip(places.as_chunks::<3>().0) {
         argv.push(score.as_bytes());
         argv.extend(place.get(2));
     }

@@ -234,8 +234,12 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     }
-    let is_refused =
-        (options.fnx || options.fxx) && pairs.chunks_exact(2).any(|pair| field_refused(pair[0]));
+    let is_refused = (options.fnx || options.fxx)
+        && pairs
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .any(|pair| field_refused(pair[0]));
     let at = options.expiry.instant(engine, call)?;
     if is_refused {
         call.reply_int(0);
@@ -254,7 +258,7 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         (None, _) => FieldTtl::Clear,
     };
     let mut expired: Vec<&[u8]> = Vec::new();
-    for pair in pairs.chunks_exact(2) {
+    for pair in pairs.as_chunks::<2>().0 {
         if hash.put(pair[0], pair[1], ttl, now, &limits) == FieldSet::ReplacedExpired {
             expired.push(pair[0]);
         }

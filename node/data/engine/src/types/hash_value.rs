@@ -20,7 +20,7 @@ use super::record_table::{self, Put, RecordTable};
 use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
 use holdfast_heap::{Mover, Relocate};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 /// Sentinel for the current time that makes expired fields visible.
 pub const ALL_FIELDS: u64 = 0;
@@ -211,8 +211,8 @@ impl HashValue {
         };
         let mut wanted = ElemSet::with_capacity(fields.len());
         let numbers = fields.iter().map(|it| wanted.number(Elem::Str(it)));
-        let numbers: SmallVec<[_; 16]> = numbers.collect();
-        let mut values: SmallVec<[_; 16]> = smallvec![None; wanted.len()];
+        let numbers: SmallVec<_, 16> = numbers.collect();
+        let mut values: SmallVec<_, 16> = smallvec::from_elem(None, wanted.len());
         lp.find_all(&wanted, layout(lp), |number, at| {
             let (value, expire_at_ms) = value_at(lp, at);
             values[number] = is_live(expire_at_ms, now_ms).then_some(value);
@@ -352,7 +352,7 @@ impl HashValue {
         };
         let (first, stride) = layout(lp);
         let (mut fields, mut bytes) = (ElemSet::with_capacity(pairs.len()), lp.byte_len());
-        let mut values = SmallVec::<[_; 16]>::with_capacity(pairs.len());
+        let mut values = SmallVec::<_, 16>::with_capacity(pairs.len());
         for [field, value] in pairs {
             bytes += field.len() + value.len() + stride * ENTRY_OVERHEAD_MAX;
             match values.get_mut(fields.number(Elem::Str(field))) {
@@ -360,7 +360,7 @@ impl HashValue {
                 None => values.push(Some(*value)),
             }
         }
-        let mut found = SmallVec::<[_; 16]>::new();
+        let mut found = SmallVec::<_, 16>::new();
         lp.find_all(&fields, (first, stride), |number, at| {
             found.push((number, at))
         });

@@ -332,7 +332,7 @@ pub fn raise(
         return Ok(false);
     }
     // Split the run in three: the part before the register, the register, and the part after it.
-    let mut parts = SmallVec::<[u8; 5]>::new();
+    let mut parts = SmallVec::<u8, 5>::new();
     values(&mut parts, run.value, index - first);
     values(&mut parts, value.min(SPARSE_VALUE_MAX), 1);
     values(&mut parts, run.value, first + run.len - 1 - index);

@@ -108,7 +108,7 @@ fn changed<T>(
 fn pfadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let key = call.arg(1);
     let elements = call.argv.get(2..).unwrap_or_default();
-    let mut registers: SmallVec<[_; 16]> = elements.iter().map(|e| hll::register_of(e)).collect();
+    let mut registers: SmallVec<_, 16> = elements.iter().map(|e| hll::register_of(e)).collect();
     let bytes_max = engine.config().hll_sparse_bytes_max;
     let updated = match look(engine, call, key)? {
         Some((text, Form::Dense)) => {

@@ -221,10 +221,11 @@ impl Quicklist {
             false => [left.saturating_sub(moved)..left, right..right + moved],
         };
         for range in [changed].into_iter().chain(borders) {
-            for i in range.start..range.end.min(count) {
+            let nodes = self.nodes.iter_mut().enumerate();
+            for (i, node) in nodes.take(range.end).skip(range.start) {
                 match (depth..right).contains(&i) {
-                    true => self.nodes[i].compress(),
-                    false => _ = self.nodes[i].open(),
+                    true => node.compress(),
+                    false => _ = node.open(),
                 }
             }
         }

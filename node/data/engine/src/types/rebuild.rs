@@ -122,7 +122,7 @@ fn without_entries(stream: &StreamValue) -> StreamValue {
 /// An argument. Stored strings are borrowed, because they can be huge.
 enum Word<'a> {
     Stored(&'a [u8]),
-    Copied(SmallVec<[u8; 24]>),
+    Copied(SmallVec<u8, 24>),
 }
 
 /// The output of one step.
@@ -157,7 +157,7 @@ impl<'a> Commands<'a, '_> {
 
     fn push_copy(&mut self, word: &[u8]) {
         self.count(word);
-        self.pushed.push(Word::Copied(SmallVec::from_slice(word)));
+        self.pushed.push(Word::Copied(SmallVec::from(word)));
     }
 
     /// Emits a command with the pushed arguments, if there are any.

@@ -578,7 +578,7 @@ impl Segment {
             }
             return;
         }
-        let key = SmallVec::<[u8; 64]>::from_slice(self.record_of(&l).key);
+        let key = SmallVec::<u8, 64>::from(self.record_of(&l).key);
         self.mark_removed(at);
         if self.wasteful() {
             // Unlink first, so that the slot does not point to data that compaction removes.

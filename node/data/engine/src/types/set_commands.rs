@@ -139,7 +139,7 @@ fn sadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     })?;
     set.prepare(members.len(), &limits);
     let before = set.len();
-    let members: SmallVec<[_; 8]> = members.iter().map(|m| Elem::Str(m)).collect();
+    let members: SmallVec<_, 8> = members.iter().map(|m| Elem::Str(m)).collect();
     set.extend(&members, &limits);
     let added = set.len() - before;
     if added > 0 {

@@ -367,8 +367,8 @@ fn add_in_steps(
     stream.entries.append(id, pairs, limits);
     let text = id.text();
     if call.fx.enabled() {
-        let mut argv = SmallVec::<[&[u8]; 16]>::from_slice(&[b"XADD", key, text.as_ref()]);
-        argv.extend_from_slice(pairs);
+        let mut argv = SmallVec::<&[u8], 16>::from([b"XADD", key, text.as_ref()]);
+        argv.extend_from_slice_copy(pairs);
         call.rewrite(&argv);
     }
     call.notify(EventClass::STREAM, "xadd", key);

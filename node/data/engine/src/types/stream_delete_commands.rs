@@ -12,7 +12,7 @@ use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 use holdfast_resp::format_i64;
 use smallvec::SmallVec;
 
-pub(super) type Ids = SmallVec<[StreamId; 8]>;
+pub(super) type Ids = SmallVec<StreamId, 8>;
 
 /// Maximum number of IDs in one effect.
 const EFFECT_IDS_MAX: usize = 1024;
@@ -70,8 +70,8 @@ fn propagate(call: &mut Call<'_>, command: &[&[u8]], ids: &[StreamId]) {
         return;
     }
     for ids in ids.chunks(EFFECT_IDS_MAX) {
-        let texts: SmallVec<[IdText; 4]> = ids.iter().map(|id| id.text()).collect();
-        let mut argv = SmallVec::<[&[u8]; 8]>::from_slice(command);
+        let texts: SmallVec<IdText, 4> = ids.iter().map(|id| id.text()).collect();
+        let mut argv = SmallVec::<&[u8], 8>::from(command);
         argv.extend(texts.iter().map(IdText::as_ref));
         call.rewrite(&argv);
     }

@@ -324,7 +324,7 @@ fn xack(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     };
-    let mut ids = SmallVec::<[StreamId; 16]>::with_capacity(call.argv.len() - 3);
+    let mut ids = SmallVec::<StreamId, 16>::with_capacity(call.argv.len() - 3);
     for id in &call.argv[3..] {
         ids.push(parse_strict(id)?);
     }

@@ -73,12 +73,12 @@ impl Token {
     /// the pairs. It equals the token that Redis 8.8 stores, so records stay valid after a move.
     pub fn of_content(pairs: &[&[u8]]) -> Token {
         let (mut sum, mut xor) = ([0u64; 2], [0u64; 2]);
-        let mut text = smallvec::SmallVec::<[u8; 256]>::new();
+        let mut text = smallvec::SmallVec::<u8, 256>::new();
         for [field, value] in pairs.as_chunks().0 {
             text.clear();
-            text.extend_from_slice(field);
-            text.extend_from_slice(&(field.len() as u64).to_le_bytes());
-            text.extend_from_slice(value);
+            text.extend_from_slice_copy(field);
+            text.extend_from_slice_copy(&(field.len() as u64).to_le_bytes());
+            text.extend_from_slice_copy(value);
             let hash = xxh3_128(&text);
             for (i, half) in [hash as u64, (hash >> 64) as u64].into_iter().enumerate() {
                 sum[i] = sum[i].wrapping_add(half);

@@ -182,7 +182,7 @@ impl Node {
             packed: int_bytes(0),
         };
         out.int(fields as i64);
-        for pair in pairs.chunks_exact(2) {
+        for pair in pairs.as_chunks::<2>().0 {
             out.value(pair[0]);
         }
         Node {
@@ -237,7 +237,7 @@ impl Node {
         out.int(ms);
         out.int(seq);
         if same {
-            for pair in pairs.chunks_exact(2) {
+            for pair in pairs.as_chunks::<2>().0 {
                 out.value(pair[1]);
             }
         } else {
@@ -260,7 +260,7 @@ impl Node {
         if fields as usize != pairs.len() / 2 {
             return false;
         }
-        for pair in pairs.chunks_exact(2) {
+        for pair in pairs.as_chunks::<2>().0 {
             let (name, next) = elem(&self.buf, at);
             let equal = match name {
                 Elem::Str(own) => own == pair[0],

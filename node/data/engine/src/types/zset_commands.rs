@@ -202,7 +202,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
     let scores = (at..call.argv.len())
         .step_by(2)
         .map(|i| call.float_arg(i))
-        .collect::<Result<SmallVec<[f64; 16]>, _>>()?;
+        .collect::<Result<SmallVec<f64, 16>, _>>()?;
     let members = pairs.iter().skip(1).step_by(2);
     let longest = members.clone().map(|m| m.len()).max().unwrap_or(0);
     let limits = engine.limits();

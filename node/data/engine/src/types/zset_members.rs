@@ -343,7 +343,7 @@ impl Members {
             bucket => &self.heads[bucket],
         });
         let heads = heads.inspect(|head| slabs::prefetch(std::ptr::from_ref(*head).cast()));
-        let heads: SmallVec<[&u32; BATCH]> = heads.collect();
+        let heads: SmallVec<&u32, BATCH> = heads.collect();
         let firsts = heads.iter().map(|head| **head).filter(|id| *id != 0);
         firsts.clone().for_each(|id| self.prefetch_record(id));
         let seconds = firsts.map(|id| self.next(id)).filter(|id| *id != 0);

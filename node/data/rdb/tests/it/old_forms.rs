@@ -74,7 +74,7 @@ fn zipmap(texts: &[Vec<u8>]) -> Vec<u8> {
         _ => [&[254], &(len as u32).to_le_bytes()[..]].concat(),
     };
     let mut map = vec![(texts.len() / 2) as u8];
-    for (n, pair) in texts.chunks_exact(2).enumerate() {
+    for (n, pair) in texts.as_chunks::<2>().0.iter().enumerate() {
         map.extend_from_slice(&length(pair[0].len()));
         map.extend_from_slice(&pair[0]);
         map.extend_from_slice(&length(pair[1].len()));

@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn interrupted_reply_is_replaced_or_continued() {
-        let [a, b] = [b'a', b'b'].map(|byte| {
+        let [a, b] = b"ab".map(|byte| {
             let mut reply = Vec::new();
             holdfast_resp::write::bulk(&mut reply, &vec![byte; WINDOW_BYTES]);
             reply

@@ -137,7 +137,7 @@ impl Core {
         }
         let add = |total: &mut Usage| *total = [total[0] + usage[0], total[1] + usage[1]];
         add(&mut session.all);
-        let mut keys = SmallVec::<[&[u8]; 8]>::new();
+        let mut keys = SmallVec::<&[u8], 8>::new();
         // The command itself has rejected arguments that match no key spec.
         let _ = entry.spec.each_key(argv, &mut |at, flags| {
             keys.extend(argv.get(at).copied().filter(|_| !flags.has(Key::NOT_KEY)));

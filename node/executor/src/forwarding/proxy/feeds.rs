@@ -680,7 +680,7 @@ impl Forwarding {
         let since_ms = || {
             let proxy = self.proxy().filter(|it| !it.order.is_settled())?;
             let (_, feed) = proxy.nodes.get(&to?)?;
-            let answered = Some(feed.answered).filter(|_| feed.responds(core.now.mono_ms()))?;
+            let answered = feed.responds(core.now.mono_ms()).then_some(feed.answered)?;
             let publishes = core.conns[id].forward_queue()?.publishes_at_primary;
             proxy.order.unconfirmed_since_ms(answered, publishes)
         };

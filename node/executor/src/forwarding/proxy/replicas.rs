@@ -77,7 +77,7 @@ impl Replicas {
         let usable = nodes.filter(|(node, it)| it.serves || **node == primary);
         let has_near = usable.clone().any(|(_, it)| it.is_in_zone);
         let preferred = usable.filter(|(_, it)| it.is_in_zone || !has_near);
-        let mut nodes: SmallVec<[NodeId; 4]> = preferred.map(|(node, _)| *node).collect();
+        let mut nodes: SmallVec<NodeId, 4> = preferred.map(|(node, _)| *node).collect();
         let count = nodes.len();
         nodes.retain(|it| *it != primary);
         let place = self.chosen.checked_rem(count)?;

@@ -116,7 +116,7 @@ pub(crate) fn forward_parts(
     }
     let mut merge = Some(merge);
     for (at, (slot, part)) in parts.iter().enumerate() {
-        let part: SmallVec<[&[u8]; 16]> = part.iter().map(|arg| &arg[..]).collect();
+        let part: SmallVec<&[u8], 16> = part.iter().map(|arg| &arg[..]).collect();
         forward_command(
             ex,
             id,

@@ -21,7 +21,7 @@ pub(crate) fn prefetch_stream(core: &mut Core, mut db: u16, mut data: &[u8]) {
         let Ok(Parse::Command { consumed }) = parser.parse(data, &LIMITS) else {
             return;
         };
-        let argv: SmallVec<[&[u8]; 8]> = (0..parser.argc()).map(|i| parser.span(data, i)).collect();
+        let argv: SmallVec<&[u8], 8> = (0..parser.argc()).map(|i| parser.span(data, i)).collect();
         if let [name, number] = argv[..]
             && name.eq_ignore_ascii_case(b"select")
         {

@@ -109,9 +109,9 @@ struct Pass<'a> {
 impl<'a> Pass<'a> {
     /// Returns the arguments of the command that `parser` has found at offset `at`.
     #[inline]
-    fn argv(&self, parser: &RequestParser, at: usize) -> SmallVec<[&'a [u8]; 8]> {
+    fn argv(&self, parser: &RequestParser, at: usize) -> SmallVec<&'a [u8], 8> {
         let rest = &self.data[at..];
-        let mut argv: SmallVec<_> = (0..parser.argc()).map(|i| parser.span(rest, i)).collect();
+        let mut argv: SmallVec<_, _> = (0..parser.argc()).map(|i| parser.span(rest, i)).collect();
         self.large.fill_in(self.data, &mut argv);
         argv
     }

@@ -20,12 +20,12 @@ fn parse(argv: &[&[u8]]) -> Option<SlotSet> {
         return None;
     }
     let slot = |word: &[u8]| slot_of(parse_i64(word)?);
-    let range = |pair: &[&[u8]]| {
+    let range = |pair: &[&[u8]; 2]| {
         slot(pair[0])
             .zip(slot(pair[1]))
             .filter(|(first, last)| first <= last)
     };
-    let ranges: Option<Vec<_>> = bounds.chunks_exact(2).map(range).collect();
+    let ranges: Option<Vec<_>> = bounds.as_chunks::<2>().0.iter().map(range).collect();
     ranges.map(SlotSet::from_ranges)
 }
 

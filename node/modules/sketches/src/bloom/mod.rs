@@ -307,7 +307,7 @@ impl Filter {
         match &self.form {
             Form::Valkey(with) => Some(with.expansion).filter(|by| *by > 0),
             Form::Redis { options, growth } => {
-                Some(*growth).filter(|_| options & redis_option::NO_SCALING == 0)
+                (options & redis_option::NO_SCALING == 0).then_some(*growth)
             }
         }
     }

@@ -66,7 +66,7 @@ fn reserve(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let capacity = int(call.arg(2), "Bad capacity")?;
     let defaults = defaults(engine, call);
     let option = |word: &str, default: u16, none, range, (least, most)| {
-        let mut pairs = call.argv[3..].chunks_exact(2);
+        let mut pairs = call.argv[3..].as_chunks::<2>().0.iter();
         match pairs.find(|pair| pair[0].eq_ignore_ascii_case(word.as_bytes())) {
             None => Ok(default),
             Some(pair) => match int(pair[1], none)? {

@@ -141,7 +141,7 @@ impl Cuckoo {
             && iterations > 0
             && (growth == 0 || growth.is_power_of_two());
         let narrow = |number| u16::try_from(number).ok();
-        Some(Cuckoo {
+        is_sound.then_some(Cuckoo {
             layers: Vec::new(),
             buckets,
             bucket_size: narrow(bucket_size)?,
@@ -150,7 +150,6 @@ impl Cuckoo {
             items,
             deleted,
         })
-        .filter(|_| is_sound)
     }
 
     /// Encodes the filter's parameters as the header that `CF.SCANDUMP` returns first.

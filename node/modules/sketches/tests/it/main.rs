@@ -593,8 +593,8 @@ fn values_of_redis_stack() {
              000000f03f04000000000000184004000000000000474004000000000000184004000000000000f03f000c000e63e8ba1ecd9d49",
         ),
     ] {
-        let digits = payload.as_bytes().chunks_exact(2);
-        let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+        let digits = payload.as_bytes().as_chunks::<2>().0.iter();
+        let byte = |pair: &[u8; 2]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
         let payload: Option<Vec<u8>> = digits.map(byte).collect();
         let payload = payload.expect("hexadecimal digits");
         assert_eq!(

@@ -52,7 +52,7 @@ struct Configs(Arc<ServerConfig>, Arc<ClientConfig>);
 
 impl Configs {
     fn new(version: &'static rustls::SupportedProtocolVersion) -> Configs {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(holdfast_certificates::ring_provider());
         let own = rcgen::generate_simple_self_signed(vec!["localhost".into()]).unwrap();
         let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).unwrap();
         let server = ServerConfig::builder_with_provider(provider.clone())

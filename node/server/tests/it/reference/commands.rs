@@ -67,7 +67,7 @@ struct Map<'a>(BTreeMap<String, &'a Reply>);
 
 impl<'a> Map<'a> {
     fn of(reply: &'a Reply) -> Self {
-        let pairs = items(reply).chunks_exact(2);
+        let pairs = items(reply).as_chunks::<2>().0.iter();
         Map(pairs.map(|pair| (words(&pair[0]), &pair[1])).collect())
     }
 

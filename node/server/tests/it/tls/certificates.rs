@@ -81,7 +81,7 @@ impl Authority {
     pub fn client(&self, shows: bool, version: &'static SupportedProtocolVersion) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(certificate(&self.path("ca.crt"))).expect("added");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(holdfast_certificates::ring_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[version])
             .expect("a version")

@@ -26,13 +26,9 @@ pub fn server_program() -> PathBuf {
     if let Some(program) = std::env::var_os("CARGO_BIN_EXE_holdfast-server") {
         return program.into();
     }
-    // Cargo puts programs into the profile's directory, and tests and benchmarks into its `deps`.
-    let mut dir = std::env::current_exe().expect("the path of this program");
-    dir.pop();
-    if dir.ends_with("deps") {
-        dir.pop();
-    }
-    dir.join("holdfast-server")
+    // Cargo sets that variable only for tests. The benchmarks' program is next to the server.
+    let this = std::env::current_exe().expect("the path of this program");
+    this.with_file_name("holdfast-server")
 }
 
 /// A handle to a node of a [`Cluster`].

@@ -254,7 +254,7 @@ impl Session {
 
     pub fn permit(&self, cancel: &Flag) -> Result<Permit<'_>, Error> {
         let take = |count| (count < UPLOADS_MAX).then_some(count + 1);
-        while self.uploads.fetch_update(SeqCst, SeqCst, take).is_err() {
+        while self.uploads.try_update(SeqCst, SeqCst, take).is_err() {
             cancel.sleep(POLL)?;
         }
         Ok(Permit(&self.uploads))

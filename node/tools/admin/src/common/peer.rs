@@ -199,7 +199,7 @@ impl Peer {
     /// Returns the names and values of the directives that match `pattern`.
     pub fn directives(&mut self, pattern: &str) -> Result<Vec<(String, String)>, PeerError> {
         let words = or_empty(self.words(&["CONFIG", "GET", pattern]))?;
-        let pairs = words.chunks_exact(2);
+        let pairs = words.as_chunks::<2>().0.iter();
         Ok(pairs.map(|p| (p[0].clone(), p[1].clone())).collect())
     }
 

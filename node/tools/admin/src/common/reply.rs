@@ -29,13 +29,18 @@ pub fn text(reply: &Reply) -> Option<String> {
 
 /// Looks up `name` in a flat array of names and values.
 pub fn value<'a>(reply: &'a Reply, name: &str) -> &'a Reply {
-    let mut pairs = items(reply).chunks_exact(2);
+    let mut pairs = items(reply).as_chunks::<2>().0.iter();
     let pair = pairs.find(|pair| pair[0].as_bytes() == Some(name.as_bytes()));
     pair.map_or(&Reply::Null, |pair| &pair[1])
 }
 
 /// Returns the pairs in a flat array of names and values, if the value is a [`text`].
 pub fn record(reply: &Reply) -> BTreeMap<String, String> {
-    let pair = |it: &[Reply]| text(&it[0]).zip(text(&it[1]));
-    items(reply).chunks_exact(2).filter_map(pair).collect()
+    let pair = |it: &[Reply; 2]| text(&it[0]).zip(text(&it[1]));
+    items(reply)
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .filter_map(pair)
+        .collect()
 }

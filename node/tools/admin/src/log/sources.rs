@@ -201,7 +201,8 @@ fn read_nodes(seed: &str, observer: &mut Observer, search: &mut Search) -> Resul
     extent[0].extend(from_ms.map(|it| format!(", back to at least {}", format_time(it))));
     let has_log = |id: ShardId, _| shards.iter().any(|it| it.id == id.to_string());
     if let Some(time_ms) = warn_of_absent_shard(search, has_log, &mut extent) {
-        search.covered_ms = Some(vec![time_ms..=u64::MAX]);
+        let since = time_ms..=u64::MAX;
+        search.covered_ms = Some(vec![since]);
     }
     Ok(extent)
 }

@@ -30,7 +30,7 @@ pub fn run(export: &Export) -> Result<Vec<String>, String> {
     let failed = |error: io::Error| format!("cannot write {name}: {error}");
     let dir = path
         .parent()
-        .filter(|dir| *dir != "")
+        .filter(|dir| !dir.is_empty())
         .unwrap_or(Path::new("."));
     let mut partial =
         tempfile::NamedTempFile::with_prefix_in("restore-partial-", dir).map_err(failed)?;

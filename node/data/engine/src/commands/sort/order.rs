@@ -178,7 +178,7 @@ mod tests {
                 let mut text = prefix.clone();
                 text.extend(vec![b'a'; rng.index(2) * 7]);
                 text.extend((0..rng.index(4)).map(|_| b"\0aAb\xff"[rng.index(5)]));
-                let text = Some(text).filter(|_| !gaps || rng.index(6) > 0);
+                let text = (!gaps || rng.index(6) > 0).then_some(text);
                 texts.push(text.as_deref().map(Elem::Str));
                 plain.push(text);
                 scores.push([f64::NEG_INFINITY, -2.5, -0.0, 0.0, 1e-300, 7.0][rng.index(6)]);

@@ -1,7 +1,7 @@
 //! A temporary hash set of borrowed elements, with which a command searches for many elements in
 //! linear time.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::Elem;
 use crate::types::record_segment::record_hash;
@@ -10,8 +10,8 @@ use crate::types::record_segment::record_hash;
 pub(crate) struct ElemSet<'a> {
     /// An open-addressing table that is at most half full. A slot holds 32 hash bits above the
     /// element's number plus one, or 0 if it is free.
-    slots: SmallVec<[u64; 32]>,
-    elements: SmallVec<[Elem<'a>; 8]>,
+    slots: SmallVec<u64, 32>,
+    elements: SmallVec<Elem<'a>, 8>,
 }
 
 impl<'a> ElemSet<'a> {
@@ -22,7 +22,7 @@ impl<'a> ElemSet<'a> {
         // Small tables get more spare slots, which avoid mispredicted branches.
         let slots = (capacity + capacity.clamp(4, 256)) * 2;
         ElemSet {
-            slots: smallvec![0; slots.next_power_of_two()],
+            slots: smallvec::from_elem(0, slots.next_power_of_two()),
             elements: SmallVec::with_capacity(capacity),
         }
     }

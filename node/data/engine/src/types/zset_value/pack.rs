@@ -23,7 +23,7 @@ pub(super) fn prev(lp: &Listpack, at: usize) -> Option<usize> {
 
 /// The positions of the first entries of a listpack, which are found on demand.
 #[derive(Default)]
-pub(super) struct Positions(SmallVec<[u32; 128]>);
+pub(super) struct Positions(SmallVec<u32, 128>);
 
 impl Positions {
     /// Returns the position of the entry at `rank`, which must exist.

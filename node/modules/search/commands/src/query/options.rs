@@ -122,7 +122,12 @@ impl<'a> Options<'a> {
         if list.is_empty() || !list.len().is_multiple_of(2) {
             return Err("Parameters must be specified in PARAM VALUE pairs".into());
         }
-        self.params = list.chunks_exact(2).map(|it| (it[0], it[1])).collect();
+        self.params = list
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|it| (it[0], it[1]))
+            .collect();
         self.params.sort_unstable_by_key(|it| it.0);
         match self.params.windows(2).find(|it| it[0].0 == it[1].0) {
             Some(twice) => Err(format!("Duplicate parameter `{}`", shown(twice[0].0))),

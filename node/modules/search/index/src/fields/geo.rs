@@ -93,10 +93,9 @@ impl Circle {
             key(west, row << WITHIN_ROW)..=key(east, ((row + 1) << WITHIN_ROW) - 1)
         };
         if self.latitude.abs() + height >= 90.0 {
-            return vec![
-                *row(south, -LONGITUDES, LONGITUDES).start()
-                    ..=*row(north, -LONGITUDES, LONGITUDES).end(),
-            ];
+            let band = *row(south, -LONGITUDES, LONGITUDES).start()
+                ..=*row(north, -LONGITUDES, LONGITUDES).end();
+            return vec![band];
         }
         let width = (self.arc().sin() / self.latitude.to_radians().cos())
             .min(1.0)
