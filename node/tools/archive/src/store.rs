@@ -412,7 +412,11 @@ impl Store {
                     Ok(None) => {}
                     Err(_) => objects = self.objects.list_with_offset(Some(&path), &last),
                 }
-                next
+                // A prefix without objects has an empty listing, so a 404 is a fault of the service.
+                next.map_err(|error| match error {
+                    NotFound { source, .. } if self.service.is_some() => other_error(source),
+                    error => error,
+                })
             });
             Some(next.transpose()?.map(|it| (it.location.into(), it.size)))
         })

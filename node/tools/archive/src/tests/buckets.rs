@@ -180,6 +180,18 @@ fn permanent_errors_are_not_retried() {
 }
 
 #[test]
+fn a_listing_that_is_not_found_is_retried() {
+    let service = Service::start();
+    take_over(&service, 1).commit().unwrap();
+    let mut refusals = 0..2;
+    service.set_rule(move |it| {
+        let is_listing = it.query.contains("list-type");
+        refuse_if(is_listing && refusals.next().is_some(), 404, "NotFound")
+    });
+    Archive::open(&service.location()).unwrap();
+}
+
+#[test]
 fn an_idle_writer_pauses_and_is_not_replaced_meanwhile() {
     let service = Service::start();
     let writer = take_over(&service, 1);
