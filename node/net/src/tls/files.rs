@@ -85,7 +85,7 @@ fn decrypt(text: &str, password: &str) -> Result<PrivateKeyDer<'static>, String>
     let end = text.find(END).map_or(text.len(), |at| at + END.len());
     // Pass only the PEM block to the decoder, without any surrounding text.
     let (_, der) = decode_vec(text[start..end].trim().as_bytes()).map_err(|e| e.to_string())?;
-    let sealed = pkcs8::EncryptedPrivateKeyInfoRef::from_der(&der).map_err(|e| e.to_string())?;
+    let sealed = pkcs8::EncryptedPrivateKeyInfo::from_der(&der).map_err(|e| e.to_string())?;
     let opened = sealed
         .decrypt(password.as_bytes())
         .map_err(|e| format!("it cannot be decrypted: {e}"))?;
@@ -181,5 +181,18 @@ mod tests {
         fs::write(file.path(), text.replace('\n', " ")).expect("written");
         let ConfigError(error) = key(file.path(), "").expect_err("a single line");
         assert!(error.ends_with("valid BEGIN or END line"), "{error}");
+    }
+
+    #[test]
+    fn key_with_a_long_salt_is_decrypted() {
+        use pkcs8::der::{Decode, pem::LineEnding};
+        let plain = rcgen::KeyPair::generate().expect("a key").serialize_der();
+        let scheme = pkcs8::pkcs5::pbes2::Parameters::pbkdf2_sha256_aes256cbc;
+        let scheme = scheme(10, &[1; 64], &[2; 16]).expect("parameters");
+        let info = pkcs8::PrivateKeyInfo::from_der(&plain).expect("PKCS #8");
+        let sealed = info.encrypt_with_params(scheme, "secret").expect("sealed");
+        let text = sealed.to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF);
+        let opened = decrypt(&text.expect("PEM"), "secret").expect("opened");
+        assert_eq!(opened.secret_der(), plain);
     }
 }
