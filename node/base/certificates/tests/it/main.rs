@@ -90,7 +90,7 @@ fn no_ca() -> Extension {
 
 /// Creates a certificate, which is self-signed if `signer` is `None`.
 fn make(name: &str, form: Form, signer: Option<&Made>) -> Made {
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let (issuer, signing) = signer.map_or((name, &key), |by| (&by.name, &by.key));
     let time = |day: u64| {
         let time = DateTime::from_unix_duration(Duration::from_secs(day * DAY)).expect("a time");

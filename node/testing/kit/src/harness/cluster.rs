@@ -26,9 +26,13 @@ pub fn server_program() -> PathBuf {
     if let Some(program) = std::env::var_os("CARGO_BIN_EXE_holdfast-server") {
         return program.into();
     }
-    // Cargo sets that variable only for tests. The benchmarks' program is next to the server.
+    // Cargo puts programs into the profile's directory, and tests further below it.
     let this = std::env::current_exe().expect("the path of this program");
-    this.with_file_name("holdfast-server")
+    let mut candidates = this
+        .ancestors()
+        .map(|it| it.with_file_name("holdfast-server"));
+    let found = candidates.find(|it| it.is_file());
+    found.expect("holdfast-server is built")
 }
 
 /// A handle to a node of a [`Cluster`].
