@@ -182,13 +182,21 @@ fn permanent_errors_are_not_retried() {
 #[test]
 fn a_listing_that_is_not_found_is_retried() {
     let service = Service::start();
-    take_over(&service, 1).commit().unwrap();
+    let is_listing = |it: &Request| it.query.contains("list-type");
     let mut refusals = 0..2;
     service.set_rule(move |it| {
-        let is_listing = it.query.contains("list-type");
-        refuse_if(is_listing && refusals.next().is_some(), 404, "NotFound")
+        refuse_if(is_listing(it) && refusals.next().is_some(), 404, "NotFound")
     });
-    Archive::open(&service.location()).unwrap();
+    Claim::new(&service.location()).unwrap();
+    assert!(
+        service
+            .state()
+            .requests
+            .iter()
+            .filter(|it| is_listing(it))
+            .count()
+            > 2
+    );
 }
 
 #[test]
