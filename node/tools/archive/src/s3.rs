@@ -11,7 +11,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use std::sync::Arc;
 #[cfg(test)]
-use tests::environment;
+use tests::variables;
 
 pub type Client = Arc<PrefixStore<AmazonS3>>;
 
@@ -54,8 +54,23 @@ impl Clients {
 }
 
 #[cfg(not(test))]
+fn variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+}
+
+/// Applies the `AWS_` variables. Empty ones count as unset, because templates often produce them.
 fn environment() -> AmazonS3Builder {
-    AmazonS3Builder::from_env()
+    let mut builder = AmazonS3Builder::new();
+    for (name, value) in variables() {
+        if name.starts_with("AWS_")
+            && !value.is_empty()
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
+            builder = builder.with_config(key, value);
+        }
+    }
+    builder
 }
 
 fn configure(options: &S3Options) -> Result<AmazonS3Builder, Error> {
@@ -63,7 +78,7 @@ fn configure(options: &S3Options) -> Result<AmazonS3Builder, Error> {
     #[expect(deprecated, reason = "the program's only cryptography library is ring")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut builder = environment();
-    let get = |key| builder.get_config_value(&key).filter(|it| !it.is_empty());
+    let get = |key| builder.get_config_value(&key);
     let has = |keys: &[Key]| keys.iter().all(|key| get(*key).is_some());
     let has_keys = has(&[Key::AccessKeyId, Key::SecretAccessKey]);
     let has_role = has(&[Key::WebIdentityTokenFile, Key::RoleArn])

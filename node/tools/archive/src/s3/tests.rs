@@ -10,14 +10,12 @@ thread_local! {
 }
 
 /// Unit tests must not use the machine's credentials.
-pub(super) fn environment() -> AmazonS3Builder {
+pub(super) fn variables() -> impl Iterator<Item = (String, String)> {
     let pairs = VARIABLES
         .get()
         .split(' ')
         .filter_map(|it| it.split_once('='));
-    pairs.fold(AmazonS3Builder::new(), |builder, (name, value)| {
-        builder.with_config(name.parse().unwrap(), value)
-    })
+    pairs.map(|(name, value)| (name.to_uppercase(), value.to_owned()))
 }
 
 /// Returns why the configuration is rejected, or an empty string.
@@ -53,6 +51,17 @@ fn the_role_of_the_machine_is_used_only_on_request() {
             [is_complete, true],
             "{variables}"
         );
+    }
+}
+
+#[test]
+fn an_empty_variable_counts_as_unset() {
+    VARIABLES.set("aws_use_dualstack_endpoint= aws_region=");
+    let builder = environment();
+    VARIABLES.set(KEYS);
+    for key in [Key::UseDualstackEndpoint, Key::Region] {
+        let default = AmazonS3Builder::new().get_config_value(&key);
+        assert_eq!(builder.get_config_value(&key), default);
     }
 }
 
