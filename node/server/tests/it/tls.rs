@@ -485,6 +485,11 @@ fn sessions_are_resumed_unless_that_is_turned_off() {
 
 #[test]
 fn an_encrypted_key_needs_its_password() {
+    check_encrypted_key("aes-256-cbc", "hmacWithSHA256");
+    check_encrypted_key("des3", "hmacWithSHA1");
+}
+
+fn check_encrypted_key(cipher: &str, derivation: &str) {
     let authority = Authority::new();
     let (cluster, node) = one_node(&authority, &[]);
     let (key, sealed) = (authority.path("node.key"), authority.path("sealed.key"));
@@ -492,14 +497,8 @@ fn an_encrypted_key_needs_its_password() {
         return tools::skipped("an encrypted key", "no openssl");
     };
     let done = Command::new(openssl)
-        .args([
-            "pkcs8",
-            "-topk8",
-            "-v2",
-            "aes-256-cbc",
-            "-passout",
-            "pass:1234",
-        ])
+        .args(["pkcs8", "-topk8", "-passout", "pass:1234"])
+        .args(["-v2", cipher, "-v2prf", derivation])
         .arg("-in")
         .arg(&key)
         .arg("-out")
