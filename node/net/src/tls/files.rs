@@ -80,15 +80,19 @@ pub(super) fn key(path: &Path, password: &str) -> Result<PrivateKeyDer<'static>,
 fn decrypt(text: &str, password: &str) -> Result<PrivateKeyDer<'static>, String> {
     use pkcs8::der::Decode;
     use pkcs8::der::pem::decode_vec;
+    use pkcs8::pkcs5::Error::{DecryptFailed, EncryptFailed};
     const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
     let start = text.find("-----BEGIN ENCRYPTED").unwrap_or(0);
     let end = text.find(END).map_or(text.len(), |at| at + END.len());
     // Pass only the PEM block to the decoder, without any surrounding text.
     let (_, der) = decode_vec(text[start..end].trim().as_bytes()).map_err(|e| e.to_string())?;
     let sealed = pkcs8::EncryptedPrivateKeyInfo::from_der(&der).map_err(|e| e.to_string())?;
-    let opened = sealed
-        .decrypt(password.as_bytes())
-        .map_err(|e| format!("it cannot be decrypted: {e}"))?;
+    let opened = sealed.decrypt(password.as_bytes()).map_err(|e| match e {
+        // A wrong password yields random bytes, whose padding or else whose encoding is invalid.
+        pkcs8::Error::EncryptedPrivateKey(EncryptFailed | DecryptFailed)
+        | pkcs8::Error::Asn1(_) => "the password is wrong, or the key is damaged".into(),
+        _ => format!("it cannot be decrypted: {e}"),
+    })?;
     PrivateKeyDer::try_from(opened.as_bytes().to_vec()).map_err(|e| e.to_string())
 }
 
@@ -183,16 +187,32 @@ mod tests {
         assert!(error.ends_with("valid BEGIN or END line"), "{error}");
     }
 
-    #[test]
-    fn key_with_a_long_salt_is_decrypted() {
+    /// Returns a new key, and its PEM block encrypted with the password `secret`.
+    fn encrypted_key(salt: &[u8]) -> (Vec<u8>, String) {
         use pkcs8::der::{Decode, pem::LineEnding};
         let plain = rcgen::KeyPair::generate().expect("a key").serialize_der();
         let scheme = pkcs8::pkcs5::pbes2::Parameters::pbkdf2_sha256_aes256cbc;
-        let scheme = scheme(10, &[1; 64], &[2; 16]).expect("parameters");
+        let scheme = scheme(10, salt, &[2; 16]).expect("parameters");
         let info = pkcs8::PrivateKeyInfo::from_der(&plain).expect("PKCS #8");
         let sealed = info.encrypt_with_params(scheme, "secret").expect("sealed");
         let text = sealed.to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF);
-        let opened = decrypt(&text.expect("PEM"), "secret").expect("opened");
+        (plain, text.expect("PEM").to_string())
+    }
+
+    #[test]
+    fn key_with_a_long_salt_is_decrypted() {
+        let (plain, text) = encrypted_key(&[1; 64]);
+        let opened = decrypt(&text, "secret").expect("opened");
         assert_eq!(opened.secret_der(), plain);
+    }
+
+    #[test]
+    fn wrong_password_is_named() {
+        let (_, text) = encrypted_key(&[1; 16]);
+        // One in 256 wrong passwords yields valid padding.
+        for password in 0..2000 {
+            let error = decrypt(&text, &password.to_string()).expect_err("a wrong password");
+            assert_eq!(error, "the password is wrong, or the key is damaged");
+        }
     }
 }

@@ -140,8 +140,7 @@ impl Tls {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
                 let chain = certificates(certificate)?;
-                let secret = read_pem(key, PrivateKeyDer::from_pem_slice)?;
-                let own = holdfast_certificates::identity(chain, secret, &provider)
+                let own = holdfast_certificates::identity(chain, private_key(key)?, &provider)
                     .map_err(|e| format!("{}: {e}", certificate.display()))?;
                 builder.with_client_cert_resolver(own)
             }
@@ -170,9 +169,9 @@ impl Tls {
     }
 }
 
-fn read_pem<T>(
+fn read_pem<T, E: Display>(
     file: &Path,
-    parse: impl FnOnce(&[u8]) -> Result<T, pem::Error>,
+    parse: impl FnOnce(&[u8]) -> Result<T, E>,
 ) -> Result<T, String> {
     let failed = |error: &dyn Display| format!("{}: {error}", file.display());
     let mut bytes = Vec::new();
@@ -183,11 +182,30 @@ fn read_pem<T>(
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Vec<_> = read_pem(file, |text| CertificateDer::pem_slice_iter(text).collect())?;
+    let all = read_pem(file, |text| {
+        CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()
+    })?;
     match all.is_empty() {
         true => Err(format!("{}: contains no certificate", file.display())),
         false => Ok(all),
     }
+}
+
+fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    read_pem(file, |text| {
+        PrivateKeyDer::from_pem_slice(text).map_err(|error| {
+            let text = String::from_utf8_lossy(text);
+            let markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
+            match error {
+                _ if markers.iter().any(|marker| text.contains(marker)) => {
+                    "the key is encrypted: decrypt it with 'openssl pkey'"
+                }
+                pem::Error::NoItemsFound => "contains no private key",
+                // The parser's errors can quote the key.
+                _ => "is not a valid PEM file",
+            }
+        })
+    })
 }
 
 /// A TLS client connection.
@@ -359,6 +377,29 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         let expected = CertificateDer::from_pem_slice(ca.as_bytes()).unwrap();
         assert_eq!(found, Ok(vec![expected]));
+    }
+
+    #[test]
+    fn an_unusable_key_is_explained_and_not_quoted() {
+        let path = std::env::temp_dir().join(format!("holdfast-key-{}", std::process::id()));
+        let block =
+            |label, body| format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
+        let legacy = "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nAAAA";
+        let encrypted = "the key is encrypted: decrypt it with 'openssl pkey'";
+        for (text, expected) in [
+            (block("ENCRYPTED PRIVATE KEY", "AAAA"), encrypted),
+            (block("RSA PRIVATE KEY", legacy), encrypted),
+            (block("CERTIFICATE", "AAAA"), "contains no private key"),
+            (
+                block("PRIVATE KEY", "AAAA").replace('\n', " ") + "x",
+                "is not a valid PEM file",
+            ),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let found = private_key(&path);
+            std::fs::remove_file(&path).unwrap();
+            assert_eq!(found, Err(format!("{}: {expected}", path.display())));
+        }
     }
 
     #[test]
