@@ -7,7 +7,7 @@ use crate::http::{Refusal, describe_xml, other_error};
 use crate::s3::{Client, Clients};
 use crate::{Error, Location, Object, Patience};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use object_store::Error::{AlreadyExists, NotFound, Precondition};
 use object_store::local::LocalFileSystem;
 use object_store::multipart::{MultipartStore, PartId};
@@ -427,7 +427,9 @@ impl Store {
     pub fn delete(&self, names: Vec<String>) -> Result<(), Error> {
         if let Some(service) = self.service.as_ref().filter(|_| names.len() > 1) {
             let bulk = service.clients.with_bulk_delete()?;
-            if self.runtime.block_on(delete(&*bulk, &names)).is_ok() {
+            // A bulk request succeeds for missing objects, so here a 404 is a failure too.
+            let deleted = async { deletions(&*bulk, &names).all(async |it| it.is_ok()).await };
+            if self.runtime.block_on(deleted) {
                 return Ok(());
             }
         }
@@ -438,9 +440,13 @@ impl Store {
     }
 }
 
-async fn delete(objects: &dyn ObjectStore, names: &[String]) -> StoreResult<()> {
+fn deletions(objects: &dyn ObjectStore, names: &[String]) -> BoxStream<'static, StoreResult<Path>> {
     let paths = Vec::from_iter(names.iter().map(|name| Ok(Path::from(name.as_str()))));
-    let mut results = objects.delete_stream(stream::iter(paths).boxed());
+    objects.delete_stream(stream::iter(paths).boxed())
+}
+
+async fn delete(objects: &dyn ObjectStore, names: &[String]) -> StoreResult<()> {
+    let mut results = deletions(objects, names);
     while let Some(result) = results.next().await {
         match result {
             Ok(_) | Err(NotFound { .. }) => {}

@@ -36,7 +36,7 @@ fn a_writer_adapts_to_the_service() {
         request.headers.contains_key("x-amz-checksum-sha256")
     }
     type Rule = fn(&mut Request) -> Action;
-    let services: [(Rule, bool); 7] = [
+    let services: [(Rule, bool); 8] = [
         (|_| Action::Serve, true),
         (ignore_conditions, false),
         (
@@ -65,6 +65,7 @@ fn a_writer_adapts_to_the_service() {
             |it| refuse_if(it.query == "delete", 400, "NotImplemented"),
             true,
         ),
+        (|it| refuse_if(it.query == "delete", 404, "NotFound"), true),
     ];
     for (rule, is_fenced) in services {
         let service = Service::start();
