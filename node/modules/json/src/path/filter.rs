@@ -3,9 +3,8 @@
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 
-use regex_lite::{Regex, RegexBuilder};
-
 use super::budget::Cost;
+use super::pattern::Patterns;
 use super::select::{Found, Search, items};
 use super::{Dialect, Fault, Operator, Step, Term, Test};
 use crate::tree::{Node, Value};
@@ -25,31 +24,7 @@ pub(super) struct Shared<'a> {
     pub descents: usize,
     /// Cached results of `$` paths, keyed by the address of their steps.
     roots: HashMap<usize, Option<Node<'a>>>,
-    /// The most recent regex pattern, its compiled form if valid, and its size.
-    pattern: Option<(Vec<u8>, Option<Regex>, usize)>,
-}
-
-/// Maximum size of a compiled regex, in bytes.
-const MAX_PATTERN: usize = 1 << 18;
-/// Maximum length of a regex pattern. Parsing uses many times the pattern's length, and is not
-/// covered by the size limit.
-const MAX_PATTERN_TEXT: usize = MAX_PATTERN / 8;
-/// Approximate size of one regex state, in bytes.
-const STATE: usize = 32;
-
-/// Compiles a regex, and returns it with its size rounded up to a power of two.
-fn compile(pattern: &[u8]) -> (Option<Regex>, usize) {
-    let Ok(pattern) = std::str::from_utf8(pattern) else {
-        return (None, 0);
-    };
-    let mut size = 512;
-    loop {
-        let regex = RegexBuilder::new(pattern).size_limit(size).build().ok();
-        if regex.is_some() || size >= MAX_PATTERN {
-            return (regex, size);
-        }
-        size *= 2;
-    }
+    pub patterns: Patterns,
 }
 
 impl<'a> Search<'a, '_> {
@@ -366,30 +341,6 @@ impl<'a> Search<'a, '_> {
             Operator::NotEqual => order.is_ne(),
             Operator::Matches => false,
         })
-    }
-
-    fn matches(&mut self, text: &[u8], pattern: &[u8]) -> Result<bool, Fault> {
-        if pattern.len() > MAX_PATTERN_TEXT {
-            return Ok(false);
-        }
-        let known = self.shared.pattern.take();
-        let (known, regex, size) = match known.filter(|(known, ..)| known == pattern) {
-            Some(known) => known,
-            None => {
-                let (regex, size) = compile(pattern);
-                self.spend(pattern.len() + size / STATE)?;
-                (pattern.to_vec(), regex, size)
-            }
-        };
-        // In the worst case, every state is tried at every byte. 64 such steps cost as much as
-        // visiting one value.
-        self.spend(text.len().saturating_mul(size / STATE) / 64 + pattern.len() / 256)?;
-        let matches = match (&regex, std::str::from_utf8(text)) {
-            (Some(regex), Ok(text)) => regex.is_match(text),
-            _ => false,
-        };
-        self.shared.pattern = Some((known, regex, size));
-        Ok(matches)
     }
 }
 

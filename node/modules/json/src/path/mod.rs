@@ -6,6 +6,7 @@
 
 mod budget;
 mod filter;
+mod pattern;
 pub mod redis;
 mod select;
 mod valkey;

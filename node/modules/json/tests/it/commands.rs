@@ -38,7 +38,7 @@ fn named(name: &str) -> Command {
     row.unwrap_or_else(|| panic!("no command {name}")).1
 }
 
-fn context(dialect: Dialect) -> Context {
+pub fn context(dialect: Dialect) -> Context {
     Context {
         dialect,
         resp3: false,
