@@ -2,10 +2,10 @@
 
 use crate::peers::public_key;
 use crate::unsupported::{Signs, check_key};
+use rustls::Error;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{Error, InconsistentKeys};
 use std::sync::Arc;
 
 /// Builds a server or client identity from a certificate chain (leaf first, of any X.509 version)
@@ -17,15 +17,14 @@ pub fn identity(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     provider: &CryptoProvider,
-) -> Result<Arc<SingleCertAndKey>, Error> {
+) -> Result<Arc<SingleCertAndKey>, Box<dyn std::error::Error>> {
     let leaf = chain.first().ok_or(Error::NoCertificatesPresented)?;
     let of_certificate = public_key(leaf)?;
     let algorithms = &provider.signature_verification_algorithms;
-    check_key(&of_certificate, Signs::Handshakes, algorithms)
-        .map_err(|unsupported| Error::General(unsupported.to_string()))?;
+    check_key(&of_certificate, Signs::Handshakes, algorithms).map_err(|it| it.to_string())?;
     let key = provider.key_provider.load_private_key(key)?;
     if key.public_key().is_some_and(|own| own != of_certificate) {
-        return Err(InconsistentKeys::KeyMismatch.into());
+        return Err("the private key does not belong to the certificate".into());
     }
     Ok(Arc::new(CertifiedKey::new(chain, key).into()))
 }

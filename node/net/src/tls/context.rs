@@ -38,6 +38,8 @@ pub(super) struct Contexts {
 struct Identity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
+    /// The paths of both, for error messages.
+    files: String,
 }
 
 fn path(config: &Config, name: &str) -> Option<PathBuf> {
@@ -53,6 +55,7 @@ fn identity(config: &Config, cert: &str, key: &str, pass: &str) -> Result<Identi
     Ok(Identity {
         chain: files::certificates(&cert, "certificate")?,
         key: files::key(&key, config.get(pass))?,
+        files: format!("{}, {}", cert.display(), key.display()),
     })
 }
 
@@ -76,8 +79,12 @@ struct Base<'a> {
 impl Base<'_> {
     fn shown(&self, identity: &Identity) -> Result<Arc<SingleCertAndKey>, ConfigError> {
         let (chain, key) = (identity.chain.clone(), identity.key.clone_key());
-        holdfast_certificates::identity(chain, key, &self.provider)
-            .map_err(ConfigError::of("Failed to load certificate or private key"))
+        holdfast_certificates::identity(chain, key, &self.provider).map_err(|e| {
+            let files = &identity.files;
+            ConfigError(format!(
+                "Failed to load certificate or private key: {files}: {e}"
+            ))
+        })
     }
 
     fn server(&self, identity: &Identity, ask: Ask) -> Result<Arc<ServerConfig>, ConfigError> {

@@ -362,7 +362,10 @@ fn both_sides_must_have_the_keys_of_their_certificates() {
     let chain = || vec![node.der.clone()];
     let right = identity(chain(), key(&node), &provider).expect("they belong together");
     let mixed = identity(chain(), key(&authority), &provider);
-    assert!(matches!(mixed, Err(Error::InconsistentKeys(_))));
+    assert_eq!(
+        mixed.expect_err("another key").to_string(),
+        "the private key does not belong to the certificate"
+    );
     let stolen = provider.key_provider.load_private_key(key(&authority));
     let stolen = CertifiedKey::new(chain(), stolen.expect("a key"));
     let stolen = Arc::new(SingleCertAndKey::from(stolen));
