@@ -638,8 +638,8 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
         };
         return format!(
             "Waiting for the durable server: {answering} of its {} nodes respond, have the same \
-             'durable-nodes' and 'cluster-name', and are not part of another server or a cluster\
-             {missing}{}",
+             'durable-nodes', 'cluster-name' and password, and are not part of another server or a \
+             cluster{missing}{}",
             view.wanted,
             unresolved(&forming.found)
         );
