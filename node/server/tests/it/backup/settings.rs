@@ -29,6 +29,8 @@ fn a_new_cluster_gets_the_users_and_settings_that_the_archiver_saw_last() {
 
     let (new, [node]) = shards(&["durability quorum", "lfu-log-factor 7"]);
     let mut admin = new.client(node);
+    let plan = archive.ok(&format!("restore --to {} --dry-run", new.port(node)));
+    has(&plan, &["'maxmemory' is set after the keys, and only if"]);
     let output = archive.ok(&format!("restore --to {}", new.port(node)));
     let unmet = "could not restore 'maxmemory 1'";
     has(

@@ -217,6 +217,13 @@ impl SettingsRestore {
             let list = restored.describe();
             screen.line(&format!("Users and settings {verb}restored: {list}"));
         }
+        let is_pending = |name: &&str| is_dry_run && restored.directives.contains_key(*name);
+        for name in LIMITS.iter().copied().filter(is_pending) {
+            screen.line(&format!(
+                "Note: '{name}' is set after the keys, and only if the server then meets it. A dry \
+                 run does not check that."
+            ));
+        }
         if let Some(advice) = self.transfer.advice() {
             screen.line(advice);
         }
