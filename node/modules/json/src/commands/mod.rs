@@ -427,9 +427,10 @@ pub fn get_for_many(
             other => other,
         },
         Dialect::Redis => match redis::get_text(context, document, path) {
-            Err(fault) if !matches!(fault, Fault::TooManyMatches | Fault::ReplyTooLong) => {
-                Ok(Reply::Null)
+            Err(fault @ (Fault::TooManyMatches | Fault::ReplyTooLong | Fault::NoMemory)) => {
+                Err(fault)
             }
+            Err(_) => Ok(Reply::Null),
             other => other,
         },
     }

@@ -8,6 +8,7 @@
 use std::cell::Cell;
 
 use super::Fault;
+use super::pattern_cache::PatternCache;
 
 /// The peak memory of a change, as a multiple of its size.
 const COPIES: usize = 6;
@@ -80,6 +81,7 @@ pub struct Budget {
     pub(crate) updates: usize,
     /// The length of the longest key, which each effect repeats.
     pub(crate) key_len: usize,
+    pub(super) patterns: PatternCache,
 }
 
 impl Default for Budget {
@@ -140,6 +142,7 @@ impl Budget {
             room: Cell::new(usize::MAX),
             updates: 1,
             key_len: 0,
+            patterns: PatternCache::default(),
         }
     }
 

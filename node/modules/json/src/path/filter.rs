@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 
 use super::budget::Cost;
-use super::pattern::Patterns;
+use super::pattern_cache::Patterns;
 use super::select::{Found, Search, items};
 use super::{Dialect, Fault, Operator, Step, Term, Test};
 use crate::tree::{Node, Value};

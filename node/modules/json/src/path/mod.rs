@@ -7,6 +7,7 @@
 mod budget;
 mod filter;
 mod pattern;
+mod pattern_cache;
 pub mod redis;
 mod select;
 mod valkey;
@@ -17,6 +18,7 @@ pub use budget::Budget;
 pub use select::{Found, Purpose, Selection, select, select_nodes, select_within, unique};
 
 use crate::tree::Document;
+use pattern_cache::PatternCache;
 
 /// The JSON module whose behaviour is emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,8 @@ pub struct Path {
     /// selects a single value.
     pub many: bool,
     pub(crate) steps: Vec<Step>,
+    /// For evaluations outside a command's budget.
+    patterns: PatternCache,
 }
 
 #[derive(Clone, Debug, PartialEq)]

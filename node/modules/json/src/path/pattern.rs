@@ -1,4 +1,4 @@
-//! Regular expressions of `=~`, with the syntax and the Unicode rules of RedisJSON.
+//! Compiles the regular expressions of `=~`, with the syntax and the Unicode rules of RedisJSON.
 //!
 //! Unicode classes take a hundred times as long to compile as ASCII classes. Both match the same
 //! ASCII characters, so a pattern is compiled with Unicode rules only where they can matter.
@@ -12,139 +12,123 @@ use regex_syntax::hir::translate::TranslatorBuilder;
 use regex_syntax::hir::{Hir, HirKind};
 
 use super::Fault;
-use super::select::Search;
 
-/// Maximum length of a pattern. A longer one matches nothing, like an invalid one.
-const TEXT_BYTES_MAX: usize = 32 << 10;
-/// Maximum size of a compiled pattern, as in RedisJSON. Older ones are dropped beyond this total.
+/// Maximum size of a compiled pattern, as in RedisJSON.
 const COMPILED_BYTES_MAX: usize = 10 << 20;
-/// Maximum number of compiled patterns that a search keeps.
-const COMPILED_MAX: usize = 32;
 /// A pattern of this compiled size is allowed however little memory is left.
 const UNCHECKED_BYTES: usize = 256 << 10;
 /// The peak memory of a compilation, as a multiple of the compiled size.
 const COPIES: usize = 4;
-/// The approximate compiled size of a named Unicode class, such as `\w`.
+/// The approximate size of a translated Unicode class with a name, such as `\w`.
 const CLASS_BYTES: usize = 8 << 10;
 const CODE_POINTS: usize = char::MAX as usize + 1;
 
 // Costs, in the steps of a `Budget`.
-const ASCII_COMPILATION_STEPS: usize = 32;
-const UNICODE_COMPILATION_STEPS: usize = 1000;
-const COMPILED_BYTES_PER_STEP: usize = 32;
+const PARSING_STEPS: usize = 32;
+const UNICODE_STEPS: usize = 1000;
+const BYTES_PER_STEP: usize = 32;
 /// How many states a step tries at one byte, or of how many code points it folds the case.
 const TRIES_PER_STEP: usize = 64;
 
-/// The patterns that a search has compiled.
-#[derive(Debug, Default)]
-pub(super) struct Patterns(Vec<Pattern>);
-
 #[derive(Debug)]
-struct Pattern {
-    text: Vec<u8>,
-    is_for_ascii: bool,
-    /// `None` if the pattern is invalid.
-    matcher: Option<Matcher>,
+pub(super) struct Pattern {
+    /// The cost of the compilation, which also bounds the pattern's memory.
+    pub steps: usize,
+    compiled: Compiled,
 }
 
 #[derive(Debug)]
-struct Matcher {
-    machine: PikeVM,
-    cache: Cache,
-    /// The maximum number of states that are tried at one byte.
-    width: usize,
+enum Compiled {
+    Invalid,
+    TooLarge,
+    Valid {
+        machine: PikeVM,
+        cache: Box<Cache>,
+        /// The maximum number of states that are tried at one byte.
+        width: usize,
+    },
 }
 
-impl Patterns {
-    /// Adds a pattern, and returns its index.
-    fn add(&mut self, pattern: Pattern) -> usize {
-        let matchers = self.0.iter().chain([&pattern]).flat_map(|it| &it.matcher);
-        let bytes: usize = matchers.map(|it| it.machine.get_nfa().memory_usage()).sum();
-        if self.0.len() == COMPILED_MAX || bytes > COMPILED_BYTES_MAX {
-            self.0.clear();
+impl Pattern {
+    /// Compiles a pattern, either for ASCII text or for any text.
+    ///
+    /// # Errors
+    ///
+    /// [`Fault::NoMemory`] if that may take more than `room` bytes.
+    pub fn new(text: &[u8], is_for_ascii: bool, room: usize) -> Result<Pattern, Fault> {
+        let bytes_max = (room / COPIES).clamp(UNCHECKED_BYTES, COMPILED_BYTES_MAX);
+        let mut steps = PARSING_STEPS + text.len();
+        match compile(text, is_for_ascii, bytes_max, &mut steps) {
+            Compiled::TooLarge if bytes_max < COMPILED_BYTES_MAX => Err(Fault::NoMemory),
+            compiled => Ok(Pattern { steps, compiled }),
         }
-        self.0.push(pattern);
-        self.0.len() - 1
+    }
+
+    /// Returns the highest possible cost of [`Pattern::is_match`].
+    pub fn matching_steps(&self, text: &[u8]) -> usize {
+        match self.compiled {
+            Compiled::Valid { width, .. } => {
+                (text.len() + 1).saturating_mul(width) / TRIES_PER_STEP
+            }
+            Compiled::Invalid | Compiled::TooLarge => 0,
+        }
+    }
+
+    /// Returns whether a part of `text` matches. As in RedisJSON, an invalid pattern matches nothing.
+    pub fn is_match(&mut self, text: &[u8]) -> Result<bool, Fault> {
+        match &mut self.compiled {
+            Compiled::Invalid => Ok(false),
+            Compiled::TooLarge => Err(Fault::TooManyMatches),
+            Compiled::Valid { machine, cache, .. } => {
+                Ok(str::from_utf8(text).is_ok() && machine.is_match(cache, text))
+            }
+        }
     }
 }
 
-impl Search<'_, '_> {
-    /// Returns whether `pattern` matches a part of `text`.
-    pub fn matches(&mut self, text: &[u8], pattern: &[u8]) -> Result<bool, Fault> {
-        if pattern.len() > TEXT_BYTES_MAX {
-            return Ok(false);
+/// Compiles a pattern, and adds the cost of each stage to `steps`.
+fn compile(text: &[u8], is_for_ascii: bool, bytes_max: usize, steps: &mut usize) -> Compiled {
+    let Ok(text) = str::from_utf8(text) else {
+        return Compiled::Invalid;
+    };
+    let Ok(ast) = ast::parse::Parser::new().parse(text) else {
+        return Compiled::Invalid;
+    };
+
+    let Ok(survey) = ast::visit(&ast, Survey::default());
+    let unicode = !is_for_ascii || survey.needs_unicode;
+    if unicode {
+        // The translation has no limit of its own. It may take as many steps as the next stage.
+        let class_bytes = survey.named_classes * CLASS_BYTES;
+        let folding = usize::from(survey.ignores_case) * survey.code_points / TRIES_PER_STEP;
+        if class_bytes > bytes_max || folding > COMPILED_BYTES_MAX / BYTES_PER_STEP {
+            return Compiled::TooLarge;
         }
-        self.spend((text.len() + pattern.len()) / 256)?;
-        let is_for_ascii = text.is_ascii();
-        let is_known = |it: &Pattern| it.is_for_ascii == is_for_ascii && it.text == pattern;
-        let index = match self.shared.patterns.0.iter().position(is_known) {
-            Some(index) => index,
-            None => {
-                let matcher = self.compile(pattern, is_for_ascii)?;
-                self.shared.patterns.add(Pattern {
-                    text: pattern.to_vec(),
-                    is_for_ascii,
-                    matcher,
-                })
-            }
-        };
-        let matcher = self.shared.patterns.0[index].matcher.as_ref();
-        let width = matcher.map_or(0, |it| it.width);
-        self.spend((text.len() + 1).saturating_mul(width) / TRIES_PER_STEP)?;
-        Ok(match &mut self.shared.patterns.0[index].matcher {
-            Some(it) => str::from_utf8(text).is_ok() && it.machine.is_match(&mut it.cache, text),
-            None => false,
-        })
+        *steps += UNICODE_STEPS + class_bytes / BYTES_PER_STEP + folding;
     }
+    let mut translator = TranslatorBuilder::new()
+        .unicode(unicode)
+        .utf8(false)
+        .build();
+    let Ok(hir) = translator.translate(text, &ast) else {
+        return Compiled::Invalid;
+    };
 
-    /// Compiles a pattern, and charges each stage. Returns `None` if the pattern is invalid.
-    fn compile(&mut self, pattern: &[u8], is_for_ascii: bool) -> Result<Option<Matcher>, Fault> {
-        self.spend(ASCII_COMPILATION_STEPS + pattern.len())?;
-        let Ok(pattern) = str::from_utf8(pattern) else {
-            return Ok(None);
-        };
-        let Ok(ast) = ast::parse::Parser::new().parse(pattern) else {
-            return Ok(None);
-        };
-        let (bytes_max, too_large) = match self.shared.room / COPIES {
-            room @ ..COMPILED_BYTES_MAX => (room.max(UNCHECKED_BYTES), Fault::NoMemory),
-            _ => (COMPILED_BYTES_MAX, Fault::TooManyMatches),
-        };
-
-        // The translation has no limit of its own.
-        let Ok(survey) = ast::visit(&ast, Survey::default());
-        let unicode = !is_for_ascii || survey.needs_unicode;
-        if unicode {
-            let class_bytes = survey.named_classes * CLASS_BYTES;
-            if class_bytes > bytes_max {
-                return Err(too_large);
-            }
-            let folded = usize::from(survey.ignores_case) * survey.code_points;
-            self.spend(UNICODE_COMPILATION_STEPS + class_bytes / COMPILED_BYTES_PER_STEP)?;
-            self.spend(folded / TRIES_PER_STEP)?;
-        }
-        let mut translator = TranslatorBuilder::new()
-            .unicode(unicode)
-            .utf8(false)
-            .build();
-        let Ok(hir) = translator.translate(pattern, &ast) else {
-            return Ok(None);
-        };
-
-        let config = Config::new()
-            .which_captures(WhichCaptures::None)
-            .nfa_size_limit(Some(bytes_max));
-        let nfa = Compiler::new().configure(config).build_from_hir(&hir);
-        let Ok(machine) = nfa.and_then(PikeVM::new_from_nfa) else {
-            return Err(too_large);
-        };
-        let width = width(&hir);
-        self.spend(width + machine.get_nfa().memory_usage() / COMPILED_BYTES_PER_STEP)?;
-        Ok(Some(Matcher {
-            cache: machine.create_cache(),
-            machine,
-            width: width.max(16),
-        }))
+    // In UTF-8 mode, each empty match inside a character would restart the search.
+    let config = Config::new()
+        .utf8(false)
+        .which_captures(WhichCaptures::None)
+        .nfa_size_limit(Some(bytes_max));
+    let nfa = Compiler::new().configure(config).build_from_hir(&hir);
+    let Ok(machine) = nfa.and_then(PikeVM::new_from_nfa) else {
+        *steps += bytes_max / BYTES_PER_STEP;
+        return Compiled::TooLarge;
+    };
+    *steps += machine.get_nfa().memory_usage() / BYTES_PER_STEP;
+    Compiled::Valid {
+        cache: Box::new(machine.create_cache()),
+        machine,
+        width: width(&hir).max(16),
     }
 }
 

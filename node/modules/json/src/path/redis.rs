@@ -43,6 +43,7 @@ pub fn parse(text: &[u8]) -> Result<Path, Fault> {
         dialect,
         many,
         steps,
+        patterns: Default::default(),
     })
 }
 

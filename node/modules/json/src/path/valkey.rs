@@ -40,6 +40,7 @@ pub fn parse(text: &[u8]) -> Path {
         dialect: Dialect::Valkey,
         many: text.first() == Some(&b'$'),
         steps: Reader::new(text, 0).path(),
+        patterns: Default::default(),
     }
 }
 

@@ -1,20 +1,31 @@
 //! Tests of the regular expressions in RedisJSON's filters.
 
-use holdfast_json::{Budget, Command, Context, Dialect, Reply, run};
+use holdfast_json::{
+    Budget, Command, Context, Dialect, Document, Fault, Path, Reply, get_for_many, run,
+    select_nodes,
+};
 
 use crate::commands::context;
 
 const LIMIT: &str = "LIMIT Path matches too many values";
 
-/// Returns the reply of `JSON.GET` for `path`, or its error, with `room` bytes of memory left.
-fn get_within(room: usize, json: &str, path: &str) -> String {
+fn document(json: &str) -> Option<Document> {
     let (redis, mut document) = (context(Dialect::Redis), None);
     let args = [b"$", json.as_bytes()];
     run(Command::Set, &redis, &mut document, &args).unwrap();
-    let redis = Context {
+    document
+}
+
+fn within(room: usize) -> Context {
+    Context {
         budget: Budget::within(room, [].into_iter()),
-        ..redis
-    };
+        ..context(Dialect::Redis)
+    }
+}
+
+/// Returns the reply of `JSON.GET` for `path`, or its error.
+fn get(json: &str, path: &str) -> String {
+    let (redis, mut document) = (within(usize::MAX), document(json));
     match run(Command::Get, &redis, &mut document, &[path.as_bytes()]).map(|it| it.reply) {
         Ok(Reply::Text(text)) => String::from_utf8(text.to_vec()).unwrap(),
         Ok(other) => panic!("{other:?}"),
@@ -27,7 +38,7 @@ fn filter(pattern: &str) -> String {
 }
 
 fn matching(json: &str, pattern: &str) -> String {
-    get_within(usize::MAX, json, &filter(pattern))
+    get(json, &filter(pattern))
 }
 
 #[test]
@@ -55,7 +66,7 @@ fn patterns_follow_unicode_rules() {
 fn each_pattern_is_compiled_once_for_a_large_array() {
     let json = format!("[{}\"é@é\"]", "\"e\",\"é\",".repeat(5000));
     let path = r#"$[?(@=~"^\\w" && @=~"^\\w{1,64}@\\w+$")]"#;
-    assert_eq!(get_within(usize::MAX, &json, path), r#"["é@é"]"#);
+    assert_eq!(get(&json, path), r#"["é@é"]"#);
 }
 
 #[test]
@@ -71,8 +82,52 @@ fn costly_patterns_are_refused() {
     }
     let costly = format!("(?iu){}", r"[\s\S]".repeat(200));
     assert_eq!(matching(r#"["e"]"#, &costly), LIMIT);
-    let error = get_within(1 << 20, r#"["é"]"#, &filter(r"\w{100}"));
-    assert!(error.starts_with("OOM"), "{error}");
+}
+
+#[test]
+fn mget_reports_a_lack_of_memory() {
+    let (document, path) = (document(r#"["é"]"#), filter(r"\w{100}"));
+    let reply = get_for_many(&within(1 << 20), document.as_ref(), path.as_bytes());
+    assert_eq!(reply.unwrap_err(), Fault::NoMemory);
+}
+
+#[test]
+fn a_command_is_charged_once_for_a_pattern() {
+    let (redis, document) = (within(usize::MAX), document(r#"["José"]"#));
+    let path = filter(r"^\w{3,30}$");
+    for _ in 0..1000 {
+        let reply = get_for_many(&redis, document.as_ref(), path.as_bytes());
+        assert!(matches!(reply, Ok(Reply::Text(text)) if *text == *r#"["José"]"#.as_bytes()));
+    }
+}
+
+#[test]
+fn a_large_pattern_fits_the_budget_of_an_indexed_document() {
+    let path = Path::parse(filter(r"^\w{1,255}$").as_bytes(), Dialect::Redis).unwrap();
+    let document = document(r#"["José","Jose","?"]"#).unwrap();
+    for _ in 0..5 {
+        let nodes = select_nodes(document.root(), &path, usize::MAX);
+        assert_eq!(nodes.map(|it| it.len()), Ok(2));
+    }
+}
+
+#[test]
+fn earlier_documents_do_not_change_whether_one_is_indexed() {
+    let path = Path::parse(r#"$[?("é"=~@)]"#.as_bytes(), Dialect::Redis).unwrap();
+    let count = |patterns: std::ops::Range<usize>| {
+        let patterns = Vec::from_iter(patterns.map(|it| format!(r#""é|{it}""#)));
+        let document = document(&format!("[{}]", patterns.join(","))).unwrap();
+        select_nodes(document.root(), &path, usize::MAX).map(|it| it.len())
+    };
+    assert_eq!(count(0..700), Err(Fault::TooManyMatches));
+    assert_eq!(count(0..350), Ok(350));
+    assert_eq!(count(0..700), Err(Fault::TooManyMatches));
+    assert_eq!(count(700..1050), Ok(350));
+}
+
+#[test]
+fn an_empty_match_inside_a_character_ends_the_search() {
+    assert_eq!(matching(r#"["aéa"]"#, r"(?-u:\B)"), r#"["aéa"]"#);
 }
 
 #[test]
