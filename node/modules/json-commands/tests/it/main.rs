@@ -244,3 +244,15 @@ fn fpha_rounds_numeric_arrays() {
     let effect = node.effects().pop().expect("an effect");
     assert!(effect.ends_with("[-256.0,0.3]"), "{effect}");
 }
+
+#[test]
+fn mset_applies_all_regular_expression_filters_or_none() {
+    let mut node = node();
+    node.engine.config_mut().names_redis = true;
+    node.script(
+        r#"JSON.MSET d $ '["É","e"]' e $ '["é"]' f $ '["e"]' => OK
+        JSON.MSET d '$[?(@=~"(?i)é")]' 1 e '$[?(@=~"(?i)é")]' 2 => OK
+        JSON.MSET f $[0] '"é"' f '$[?(@=~".{50000}")]' 3 => (error) LIMIT Regular expression is too large: repeat less, or use ASCII classes
+        JSON.MGET d e f $[0] => ["[1]" "[2]" "[\"e\"]"]"#,
+    );
+}

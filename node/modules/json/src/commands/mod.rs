@@ -427,10 +427,7 @@ pub fn get_for_many(
             other => other,
         },
         Dialect::Redis => match redis::get_text(context, document, path) {
-            Err(fault @ (Fault::TooManyMatches | Fault::ReplyTooLong | Fault::NoMemory)) => {
-                Err(fault)
-            }
-            Err(_) => Ok(Reply::Null),
+            Err(fault) if !fault.is_too_costly() => Ok(Reply::Null),
             other => other,
         },
     }

@@ -106,6 +106,11 @@ impl Budget {
         self.room.set(usize::MAX);
     }
 
+    /// Exchanges the compiled regular expressions, so that the budgets of one command can share them.
+    pub fn swap_patterns(&self, other: &Budget) {
+        self.patterns.0.swap(&other.patterns.0);
+    }
+
     pub(crate) fn room(&self) -> usize {
         self.room.get()
     }

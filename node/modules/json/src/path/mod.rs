@@ -169,6 +169,7 @@ faults! {
     TooManyDescents "LIMIT Total number of recursive descent tokens in the query string exceeds the limit"
     PathTooLong "LIMIT Query string size limit is exceeded"
     TooManyMatches "LIMIT Path matches too many values"
+    PatternTooLarge "LIMIT Regular expression is too large: repeat less, or use ASCII classes"
     AnswerTooLong "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
     NoMemory "OOM command not allowed because it needs more memory than this node has left"
     ReplyTooLong "ERR reply exceeds the output buffer limit"
@@ -204,10 +205,19 @@ impl Fault {
                 | Fault::TooManyDescents
                 | Fault::PathTooLong
                 | Fault::TooManyMatches
+                | Fault::PatternTooLarge
                 | Fault::AnswerTooLong
                 | Fault::NoMemory
                 | Fault::ReplyTooLong
                 | Fault::Other(_)
+        )
+    }
+
+    /// Returns whether the work was too costly to finish, so that its result is unknown.
+    pub fn is_too_costly(&self) -> bool {
+        matches!(
+            self,
+            Fault::TooManyMatches | Fault::PatternTooLarge | Fault::ReplyTooLong | Fault::NoMemory
         )
     }
 }

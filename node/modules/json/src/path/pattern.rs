@@ -78,7 +78,7 @@ impl Pattern {
     pub fn is_match(&mut self, text: &[u8]) -> Result<bool, Fault> {
         match &mut self.compiled {
             Compiled::Invalid => Ok(false),
-            Compiled::TooLarge => Err(Fault::TooManyMatches),
+            Compiled::TooLarge => Err(Fault::PatternTooLarge),
             Compiled::Valid { machine, cache, .. } => {
                 Ok(str::from_utf8(text).is_ok() && machine.is_match(cache, text))
             }

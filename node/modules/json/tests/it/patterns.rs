@@ -7,7 +7,7 @@ use holdfast_json::{
 
 use crate::commands::context;
 
-const LIMIT: &str = "LIMIT Path matches too many values";
+const LIMIT: &str = "LIMIT Regular expression is too large: repeat less, or use ASCII classes";
 
 fn document(json: &str) -> Option<Document> {
     let (redis, mut document) = (context(Dialect::Redis), None);
@@ -89,6 +89,16 @@ fn mget_reports_a_lack_of_memory() {
     let (document, path) = (document(r#"["é"]"#), filter(r"\w{100}"));
     let reply = get_for_many(&within(1 << 20), document.as_ref(), path.as_bytes());
     assert_eq!(reply.unwrap_err(), Fault::NoMemory);
+}
+
+#[test]
+fn another_budget_can_use_a_compiled_pattern() {
+    let (document, path) = (document(r#"["é"]"#), filter(r"\w{100}"));
+    let (first, second) = (within(usize::MAX), within(1 << 20));
+    get_for_many(&first, document.as_ref(), path.as_bytes()).unwrap();
+    first.budget.swap_patterns(&second.budget);
+    // The second has no memory to compile it.
+    get_for_many(&second, document.as_ref(), path.as_bytes()).unwrap();
 }
 
 #[test]
