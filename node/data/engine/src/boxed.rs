@@ -304,6 +304,8 @@ pub struct Module {
     pub names: &'static [(&'static str, u32)],
     /// The module's `INFO` section, if any.
     pub info: Option<InfoSection>,
+    /// Returns the memory of the module's caches, if it has any. It does not count as data.
+    pub cache_bytes: Option<fn() -> usize>,
     pub types: &'static [TypeRow],
     pub commands: &'static [&'static [Command]],
 }
@@ -339,6 +341,12 @@ pub fn modules() -> &'static [&'static Module] {
         all.sort_unstable_by_key(|module| module.names);
         all
     })
+}
+
+/// Returns the sum of [`Module::cache_bytes`].
+pub fn cache_bytes() -> usize {
+    let caches = REGISTERED.iter().filter_map(|module| module.cache_bytes);
+    caches.map(|bytes| bytes()).sum()
 }
 
 /// Returns the built-in module that replaces the shared library at `path`, such as

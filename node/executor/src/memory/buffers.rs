@@ -134,7 +134,7 @@ pub(crate) fn bytes_for_others(ex: &Executor) -> u64 {
     (clients + links + effects + logs + budget.bus.get()).saturating_sub(FIXED_BYTES)
         + budget.buffers.get()
         + (core.engine.snapshot_file_bytes() + core.engine.derived_result_bytes()) as u64
-        + core.engine.superseded_bytes() as u64
+        + (core.engine.superseded_bytes() + holdfast_engine::boxed::cache_bytes()) as u64
         + ex.forwarding.asking.allocated_bytes() as u64
         + bytes_for_quorum(core)
 }

@@ -231,6 +231,7 @@ const COMMANDS: &[holdfast_engine::Command] = &ModuleCategory("json").commands([
 register_module!(Module {
     names: &[("json", 10010), ("ReJSON", 20803)],
     info: Some((figures::TITLE, figures::text)),
+    cache_bytes: Some(holdfast_json::cached_pattern_bytes),
     types: &[TypeRow::of::<Json>()],
     commands: &[COMMANDS],
 });

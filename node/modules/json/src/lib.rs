@@ -37,7 +37,10 @@ pub use commands::{
 pub use edit::NewItem;
 pub use number::Number;
 pub use parse::{MAX_DEPTH, ParseError, ParseErrorKind, Parser, Rules, Source, parse};
-pub use path::{Budget, Dialect, Fault, Found, Path, Purpose, Selection, select, select_nodes};
+pub use path::{
+    Budget, Dialect, Fault, Found, Path, Purpose, Selection, cached_pattern_bytes, select,
+    select_nodes,
+};
 pub use precision::Precision;
 pub use text::Format;
 pub use tree::{Document, Items, List, Node, Value};

@@ -198,6 +198,7 @@ const COMMANDS: &[Command] = &ModuleCategory("timeseries").commands([
 register_module!(Module {
     names: &[("timeseries", 11202)],
     info: None,
+    cache_bytes: None,
     types: &[TypeRow::of::<Series>()],
     commands: &[COMMANDS],
 });

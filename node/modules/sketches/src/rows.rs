@@ -73,6 +73,7 @@ pub fn double(call: &Call<'_>, text: &[u8], error: &'static str) -> Result<f64, 
 register_module!(Module {
     names: &[("bf", 20802)],
     info: Some((bloom::FIGURES, bloom::figures)),
+    cache_bytes: None,
     types: &[
         bloom::VALKEY_TYPE,
         bloom::REDIS_TYPE,

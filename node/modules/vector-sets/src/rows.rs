@@ -99,6 +99,7 @@ const COMMANDS: &[Command] = &ModuleCategory("vectorset").commands([
 register_module!(Module {
     names: &[("vectorset", 1)],
     info: None,
+    cache_bytes: None,
     types: &[TypeRow::of::<VectorSet>()],
     commands: &[COMMANDS],
 });

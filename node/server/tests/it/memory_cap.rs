@@ -422,6 +422,28 @@ fn names_denials_and_error_codes_evict_no_keys() {
 }
 
 #[test]
+fn cached_regular_expressions_evict_no_keys() {
+    let mut cluster = Cluster::steady();
+    let node = cluster.add_node(&crate::following::PLAIN);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    client.ok("CONFIG SET extended-redis-compatibility yes");
+    client.ok(r#"JSON.SET k $ ["é"]"#);
+    let used = client.info("memory", "used_memory").expect("a field");
+    let limit = used.parse::<usize>().expect("a number") + (2 << 20);
+    client.ok(&format!(
+        "CONFIG SET maxmemory {limit} maxmemory-policy allkeys-lru"
+    ));
+    for _ in 0..2 {
+        assert_eq!(
+            client.ask(r#"JSON.GET k $[?(@=~"\\w{1,255}")]"#),
+            r#"["é"]"#
+        );
+        client.ok("SET other v");
+    }
+}
+
+#[test]
 fn eviction_during_a_snapshot_takes_only_what_a_write_needs() {
     let mut cluster = Cluster::steady();
     let node = cluster.add_node(&crate::following::PLAIN);

@@ -216,6 +216,7 @@ const COMMANDS: &[Command] = &ModuleCategory("trail").commands([
 register_module!(Module {
     names: &[("trail", 1)],
     info: None,
+    cache_bytes: None,
     types: &[TypeRow::of::<Trail>()],
     commands: &[COMMANDS],
 });

@@ -252,7 +252,7 @@ fn mset_applies_all_regular_expression_filters_or_none() {
     node.script(
         r#"JSON.MSET d $ '["É","e"]' e $ '["é"]' f $ '["e"]' => OK
         JSON.MSET d '$[?(@=~"(?i)é")]' 1 e '$[?(@=~"(?i)é")]' 2 => OK
-        JSON.MSET f $[0] '"é"' f '$[?(@=~".{50000}")]' 3 => (error) LIMIT Regular expression is too large: repeat less, or use ASCII classes
+        JSON.MSET f $[0] '"é"' f '$[?(@=~"e|.{50000}")]' 3 => (error) LIMIT Regular expression is too large: repeat less, or use ASCII classes
         JSON.MGET d e f $[0] => ["[1]" "[2]" "[\"e\"]"]"#,
     );
 }

@@ -5,10 +5,10 @@
 //! size, which suffices to visit every value several times. Costs above the allowance come from a
 //! reserve that all paths of a command share.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use super::Fault;
-use super::pattern_cache::PatternCache;
+use super::pattern_cache::Patterns;
 
 /// The peak memory of a change, as a multiple of its size.
 const COPIES: usize = 6;
@@ -81,7 +81,8 @@ pub struct Budget {
     pub(crate) updates: usize,
     /// The length of the longest key, which each effect repeats.
     pub(crate) key_len: usize,
-    pub(super) patterns: PatternCache,
+    /// The regular expressions that earlier paths have paid for.
+    pub(super) patterns: RefCell<Patterns>,
 }
 
 impl Default for Budget {
@@ -104,11 +105,6 @@ impl Budget {
     /// Lifts the limit on memory, for changes that have already been charged.
     pub fn lift_memory_limit(&self) {
         self.room.set(usize::MAX);
-    }
-
-    /// Exchanges the compiled regular expressions, so that the budgets of one command can share them.
-    pub fn swap_patterns(&self, other: &Budget) {
-        self.patterns.0.swap(&other.patterns.0);
     }
 
     pub(crate) fn room(&self) -> usize {
@@ -147,7 +143,7 @@ impl Budget {
             room: Cell::new(usize::MAX),
             updates: 1,
             key_len: 0,
-            patterns: PatternCache::default(),
+            patterns: RefCell::default(),
         }
     }
 

@@ -24,6 +24,7 @@ pub(super) struct Shared<'a> {
     pub descents: usize,
     /// Cached results of `$` paths, keyed by the address of their steps.
     roots: HashMap<usize, Option<Node<'a>>>,
+    /// The regular expressions that have been charged to the allowance.
     pub patterns: Patterns,
 }
 

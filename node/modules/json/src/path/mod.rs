@@ -15,10 +15,10 @@ mod valkey;
 use std::borrow::Cow;
 
 pub use budget::Budget;
+pub use pattern_cache::cached_pattern_bytes;
 pub use select::{Found, Purpose, Selection, select, select_nodes, select_within, unique};
 
 use crate::tree::Document;
-use pattern_cache::PatternCache;
 
 /// The JSON module whose behaviour is emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +37,6 @@ pub struct Path {
     /// selects a single value.
     pub many: bool,
     pub(crate) steps: Vec<Step>,
-    /// For evaluations outside a command's budget.
-    patterns: PatternCache,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -3,6 +3,7 @@
 //! Unicode classes take a hundred times as long to compile as ASCII classes. Both match the same
 //! ASCII characters, so a pattern is compiled with Unicode rules only where they can matter.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 
 use regex_automata::nfa::thompson::pikevm::{Cache, PikeVM};
@@ -43,7 +44,7 @@ enum Compiled {
     TooLarge,
     Valid {
         machine: PikeVM,
-        cache: Box<Cache>,
+        cache: Box<RefCell<Cache>>,
         /// The maximum number of states that are tried at one byte.
         width: usize,
     },
@@ -64,6 +65,19 @@ impl Pattern {
         }
     }
 
+    /// Returns the approximate memory of the pattern, in bytes.
+    pub fn memory(&self) -> usize {
+        let machine = match &self.compiled {
+            Compiled::Valid { machine, cache, .. } => {
+                machine.get_nfa().memory_usage()
+                    + size_of::<Cache>()
+                    + cache.borrow().memory_usage()
+            }
+            Compiled::Invalid | Compiled::TooLarge => 0,
+        };
+        size_of::<Pattern>() + machine
+    }
+
     /// Returns the highest possible cost of [`Pattern::is_match`].
     pub fn matching_steps(&self, text: &[u8]) -> usize {
         match self.compiled {
@@ -75,12 +89,12 @@ impl Pattern {
     }
 
     /// Returns whether a part of `text` matches. As in RedisJSON, an invalid pattern matches nothing.
-    pub fn is_match(&mut self, text: &[u8]) -> Result<bool, Fault> {
-        match &mut self.compiled {
+    pub fn is_match(&self, text: &[u8]) -> Result<bool, Fault> {
+        match &self.compiled {
             Compiled::Invalid => Ok(false),
             Compiled::TooLarge => Err(Fault::PatternTooLarge),
             Compiled::Valid { machine, cache, .. } => {
-                Ok(str::from_utf8(text).is_ok() && machine.is_match(cache, text))
+                Ok(str::from_utf8(text).is_ok() && machine.is_match(&mut cache.borrow_mut(), text))
             }
         }
     }
@@ -126,7 +140,7 @@ fn compile(text: &[u8], is_for_ascii: bool, bytes_max: usize, steps: &mut usize)
     };
     *steps += machine.get_nfa().memory_usage() / BYTES_PER_STEP;
     Compiled::Valid {
-        cache: Box::new(machine.create_cache()),
+        cache: Box::new(machine.create_cache().into()),
         machine,
         width: width(&hir).max(16),
     }

@@ -1,12 +1,12 @@
-//! Keeps compiled patterns for the paths of a command, or for the documents that one path is
-//! evaluated on.
+//! Finds or compiles the pattern of a comparison, and charges it.
 //!
-//! Each command or document has an allowance for compilations, which its patterns are charged to
-//! at their first use. The charge is the same if the pattern was kept from an earlier document, so
-//! all nodes index the same documents. Beyond the allowance, each use is charged to the search.
+//! Each [`Budget`](super::Budget) has an allowance, which a pattern's compilation is charged to at
+//! its first use. Beyond the allowance, each use is charged to the search. A cache saves the work
+//! of compiling, but never the charge, so that all nodes index the same documents.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use super::Fault;
 use super::pattern::Pattern;
@@ -14,65 +14,51 @@ use super::select::Search;
 
 /// Maximum length of a pattern. A longer one matches nothing, like an invalid one.
 const TEXT_BYTES_MAX: usize = 32 << 10;
-/// The allowance, in the steps of a `Budget`. It suffices for the largest repetition of a class.
+/// The allowance, in the steps of a budget. It suffices for the largest repetition of a class.
 const ALLOWANCE_STEPS: usize = 400_000;
+/// Maximum size of the cache. It suffices for the patterns of one allowance.
+const CACHE_BYTES_MAX: usize = 16 << 20;
 
-/// Holds [`Patterns`] between evaluations. It is not part of its owner's value: a clone is empty,
-/// and all are equal.
-#[derive(Debug, Default)]
-pub(super) struct PatternCache(pub RefCell<Patterns>);
-
-impl Clone for PatternCache {
-    fn clone(&self) -> PatternCache {
-        PatternCache::default()
-    }
+thread_local! {
+    /// Recent patterns. Transactions, scripts and indexes use one for many documents.
+    static CACHE: RefCell<Patterns> = RefCell::default();
 }
 
-impl PartialEq for PatternCache {
-    fn eq(&self, _: &PatternCache) -> bool {
-        true
-    }
+/// Returns the memory of this thread's cache of regular expressions.
+pub fn cached_pattern_bytes() -> usize {
+    CACHE.with_borrow(|cache| cache.bytes)
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Patterns {
     /// By their text. The second map has those that were compiled for ASCII text.
-    kept: [BTreeMap<Vec<u8>, Kept>; 2],
-    /// The total cost of the kept patterns, which is at most twice the allowance.
-    kept_steps: usize,
-    /// How much of the current allowance is used.
-    charged_steps: usize,
-    /// The number of the current allowance.
-    allowance: u64,
-}
-
-#[derive(Debug)]
-struct Kept {
-    pattern: Pattern,
-    /// The latest allowance that the pattern was charged to.
-    allowance: Option<u64>,
+    maps: [BTreeMap<Vec<u8>, Rc<Pattern>>; 2],
+    steps: usize,
+    bytes: usize,
 }
 
 impl Patterns {
-    /// Grants a new allowance, for another document.
-    pub fn renew(&mut self) {
-        if self.kept_steps > ALLOWANCE_STEPS {
-            *self = Patterns::default();
-        }
-        self.charged_steps = 0;
-        self.allowance += 1;
+    fn get(&self, text: &[u8], is_for_ascii: bool) -> Option<Rc<Pattern>> {
+        self.maps[usize::from(is_for_ascii)].get(text).cloned()
     }
 
-    /// Returns whether the current allowance covers a pattern, and charges it if necessary.
-    fn covers(&mut self, kept: &mut Kept) -> bool {
-        let steps = kept.pattern.steps;
-        if kept.allowance != Some(self.allowance) && self.charged_steps + steps <= ALLOWANCE_STEPS {
-            self.charged_steps += steps;
-            if kept.allowance.replace(self.allowance).is_none() {
-                self.kept_steps += steps;
-            }
+    fn add(&mut self, text: &[u8], is_for_ascii: bool, pattern: &Rc<Pattern>) {
+        self.steps += pattern.steps;
+        self.bytes += text.len() + pattern.memory();
+        self.maps[usize::from(is_for_ascii)].insert(text.to_vec(), Rc::clone(pattern));
+    }
+
+    /// Returns a cached pattern, after compiling it if necessary.
+    fn load(&mut self, text: &[u8], is_for_ascii: bool, room: usize) -> Result<Rc<Pattern>, Fault> {
+        if let Some(pattern) = self.get(text, is_for_ascii) {
+            return Ok(pattern);
         }
-        kept.allowance == Some(self.allowance)
+        let pattern = Rc::new(Pattern::new(text, is_for_ascii, room)?);
+        if self.bytes + text.len() + pattern.memory() > CACHE_BYTES_MAX {
+            *self = Patterns::default();
+        }
+        self.add(text, is_for_ascii, &pattern);
+        Ok(pattern)
     }
 }
 
@@ -83,26 +69,21 @@ impl Search<'_, '_> {
             return Ok(false);
         }
         self.spend((text.len() + pattern.len()) / 256)?;
-        let is_ascii = text.is_ascii();
-        let map = usize::from(is_ascii);
-        let (key, mut kept) = match self.shared.patterns.kept[map].remove_entry(pattern) {
-            Some(entry) => entry,
-            None => {
-                let kept = Kept {
-                    pattern: Pattern::new(pattern, is_ascii, self.shared.room)?,
-                    allowance: None,
-                };
-                (pattern.to_vec(), kept)
-            }
-        };
-        let mut steps = kept.pattern.matching_steps(text);
-        if !self.shared.patterns.covers(&mut kept) {
-            steps += kept.pattern.steps;
+        let pattern = self.charge_pattern(pattern, text.is_ascii())?;
+        self.spend(pattern.matching_steps(text))?;
+        pattern.is_match(text)
+    }
+
+    fn charge_pattern(&mut self, text: &[u8], is_for_ascii: bool) -> Result<Rc<Pattern>, Fault> {
+        let (charged, room) = (&mut self.shared.patterns, self.shared.room);
+        if let Some(pattern) = charged.get(text, is_for_ascii) {
+            return Ok(pattern);
         }
-        let matches = self.spend(steps).and_then(|()| kept.pattern.is_match(text));
-        if kept.allowance.is_some() {
-            self.shared.patterns.kept[map].insert(key, kept);
+        let pattern = CACHE.with_borrow_mut(|cache| cache.load(text, is_for_ascii, room))?;
+        match charged.steps + pattern.steps {
+            ..=ALLOWANCE_STEPS => charged.add(text, is_for_ascii, &pattern),
+            _ => self.spend(pattern.steps)?,
         }
-        matches
+        Ok(pattern)
     }
 }

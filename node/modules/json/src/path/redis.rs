@@ -43,7 +43,6 @@ pub fn parse(text: &[u8]) -> Result<Path, Fault> {
         dialect,
         many,
         steps,
-        patterns: Default::default(),
     })
 }
 

@@ -2,7 +2,6 @@
 
 use super::budget::{Budget, Cost};
 use super::filter::Shared;
-use super::pattern_cache::PatternCache;
 use super::{Dialect, Fault, Path, Step};
 use crate::parse::MAX_DEPTH;
 use crate::tree::{List, Node, Value};
@@ -75,9 +74,7 @@ pub fn select<'a>(
     path: &Path,
     purpose: Purpose,
 ) -> (Selection<'a>, Result<(), Fault>) {
-    let budget = Budget::per_document(usize::MAX);
-    let (selection, result, _) = evaluate(Some(&budget), own_patterns(path), root, path, purpose);
-    (selection, result)
+    select_within(Some(&Budget::per_document(usize::MAX)), root, path, purpose)
 }
 
 /// Returns the values that [`select`] finds for a read.
@@ -87,7 +84,7 @@ pub fn select<'a>(
 /// Also fails, with [`Fault::NoMemory`], if the search may take more than `room` bytes.
 pub fn select_nodes<'a>(root: Node<'a>, path: &Path, room: usize) -> Result<Vec<Node<'a>>, Fault> {
     let budget = Budget::per_document(room);
-    match evaluate(Some(&budget), own_patterns(path), root, path, Purpose::Read) {
+    match evaluate(Some(&budget), root, path, Purpose::Read) {
         (_, Err(_), spent) if spent.exceeds(room) => Err(Fault::NoMemory),
         (all, result, _) => result.map(|()| all.found.into_iter().map(|it| it.node).collect()),
     }
@@ -100,20 +97,12 @@ pub fn select_within<'a>(
     path: &Path,
     purpose: Purpose,
 ) -> (Selection<'a>, Result<(), Fault>) {
-    let patterns = budget.map_or_else(|| own_patterns(path), |it| &it.patterns);
-    let (selection, result, _) = evaluate(budget, patterns, root, path, purpose);
+    let (selection, result, _) = evaluate(budget, root, path, purpose);
     (selection, result)
-}
-
-/// Returns the patterns that a path keeps, with a new allowance.
-fn own_patterns(path: &Path) -> &PatternCache {
-    path.patterns.0.borrow_mut().renew();
-    &path.patterns
 }
 
 fn evaluate<'a>(
     budget: Option<&Budget>,
-    patterns: &PatternCache,
     root: Node<'a>,
     path: &Path,
     purpose: Purpose,
@@ -121,18 +110,18 @@ fn evaluate<'a>(
     let mut shared = Shared::default();
     shared.limit = Budget::limit(budget, root.memory());
     shared.room = budget.map_or(usize::MAX, Budget::room);
-    shared.patterns = patterns.0.take();
+    shared.patterns = budget.map(|it| it.patterns.take()).unwrap_or_default();
     let mut search = Search::new(path.dialect, root, &mut shared);
     (search.many, search.purpose) = (path.many, purpose);
     search.keeps_places |= purpose != Purpose::Read;
     let mut descents = path.steps.iter().filter(|it| matches!(it, Step::Descend));
     search.weight = descents.nth(1).map_or(1, |_| REPEATING_WEIGHT);
     let result = search.run(root, &path.steps);
-    patterns
-        .0
-        .replace(std::mem::take(&mut search.shared.patterns));
     if let Some(budget) = budget {
         budget.charge(search.shared.spent, root.memory());
+        budget
+            .patterns
+            .replace(std::mem::take(&mut search.shared.patterns));
     }
     (search.into, result, search.shared.spent)
 }

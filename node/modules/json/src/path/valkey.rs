@@ -40,7 +40,6 @@ pub fn parse(text: &[u8]) -> Path {
         dialect: Dialect::Valkey,
         many: text.first() == Some(&b'$'),
         steps: Reader::new(text, 0).path(),
-        patterns: Default::default(),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Tests of the regular expressions in RedisJSON's filters.
 
 use holdfast_json::{
-    Budget, Command, Context, Dialect, Document, Fault, Path, Reply, get_for_many, run,
-    select_nodes,
+    Budget, Command, Context, Dialect, Document, Fault, Path, Reply, cached_pattern_bytes,
+    get_for_many, run, select_nodes,
 };
 
 use crate::commands::context;
@@ -92,13 +92,19 @@ fn mget_reports_a_lack_of_memory() {
 }
 
 #[test]
-fn another_budget_can_use_a_compiled_pattern() {
-    let (document, path) = (document(r#"["é"]"#), filter(r"\w{100}"));
-    let (first, second) = (within(usize::MAX), within(1 << 20));
-    get_for_many(&first, document.as_ref(), path.as_bytes()).unwrap();
-    first.budget.swap_patterns(&second.budget);
-    // The second has no memory to compile it.
-    get_for_many(&second, document.as_ref(), path.as_bytes()).unwrap();
+fn a_later_command_does_not_compile_a_pattern_again() {
+    let (document, path) = (document(r#"["é"]"#), filter(r"\w{101}"));
+    get_for_many(&within(usize::MAX), document.as_ref(), path.as_bytes()).unwrap();
+    // This one has no memory to compile it.
+    get_for_many(&within(1 << 20), document.as_ref(), path.as_bytes()).unwrap();
+}
+
+#[test]
+fn the_cache_is_bounded() {
+    for copies in 250..256 {
+        assert_eq!(matching(r#"["é"]"#, &format!(r"\w{{{copies}}}")), "[]");
+        assert!((4 << 20..16 << 20).contains(&cached_pattern_bytes()));
+    }
 }
 
 #[test]

@@ -59,6 +59,7 @@ use holdfast_engine::{linkme, register_module};
 register_module!(Module {
     names: &[("search", 21005)],
     info: None,
+    cache_bytes: None,
     types: &[TypeRow::of::<suggest::Suggestions>()],
     commands: &[
         commands::indexes::COMMANDS,
