@@ -122,7 +122,7 @@ fn compile(text: &[u8], is_for_ascii: bool, bytes_max: usize, steps: &mut usize)
     }
     let mut translator = TranslatorBuilder::new()
         .unicode(unicode)
-        .utf8(false)
+        .utf8(unicode)
         .build();
     let Ok(hir) = translator.translate(text, &ast) else {
         return Compiled::Invalid;
@@ -179,7 +179,7 @@ struct Survey {
 
 impl Survey {
     fn on_flags(&mut self, flags: &Flags) {
-        self.needs_unicode |= flags.flag_state(Flag::Unicode) == Some(true);
+        self.needs_unicode |= flags.flag_state(Flag::Unicode).is_some();
         self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
     }
 

@@ -56,6 +56,7 @@ fn patterns_follow_unicode_rules() {
         (r"^d(?-u:\w)f$", r#"["def","d1f"]"#),
         ("^d.f$", r#"["def","déf","d1f","d٣f"]"#),
         ("(", "[]"),
+        ("(?-u:.)", "[]"),
         (r"\p{Nonsense}", "[]"),
     ] {
         assert_eq!(matching(json, pattern), expected, "{pattern}");
