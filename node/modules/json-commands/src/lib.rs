@@ -429,13 +429,19 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             || path.windows(2).any(|it| it == b"..")
     };
     if argv[1..].chunks(3).any(|set| may_multiply(set[1])) {
-        check_repeated_keys(engine, call, &all)?;
+        let trial = mset_context(engine, call);
+        trial.budget.swap_patterns(&context.budget);
+        check_repeated_keys(engine, call, &trial, &all)?;
+        trial.budget.swap_patterns(&context.budget);
     }
     for (key, to_set) in all {
         // Skip an update that an earlier one in this command has made invalid.
-        let _ = change_by(engine, call, "json.mset", key, |context, document| {
-            context.budget.lift_memory_limit();
-            to_set.set(context, document)
+        let _ = change_by(engine, call, "json.mset", key, |update, document| {
+            update.budget.lift_memory_limit();
+            update.budget.swap_patterns(&context.budget);
+            let outcome = to_set.set(update, document);
+            update.budget.swap_patterns(&context.budget);
+            outcome
         });
     }
     call.reply_ok();
@@ -447,9 +453,9 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn check_repeated_keys(
     engine: &mut Engine,
     call: &mut Call<'_>,
+    context: &Context,
     updates: &[(&[u8], ToSet<'_>)],
 ) -> Result<(), CmdError> {
-    let context = mset_context(engine, call);
     let mut by_key = BTreeMap::<_, Vec<_>>::new();
     for (key, to_set) in updates {
         by_key.entry(*key).or_default().push(to_set);
@@ -457,7 +463,7 @@ fn check_repeated_keys(
     for (key, updates) in by_key.into_iter().filter(|it| it.1.len() > 1) {
         let mut copy = engine.look::<Json>(call, key)?.map(Json::document).cloned();
         for to_set in updates {
-            if let Err(fault) = to_set.clone().set(&context, &mut copy)
+            if let Err(fault) = to_set.clone().set(context, &mut copy)
                 && fault.is_too_costly()
             {
                 return Err(failed(call, &fault));

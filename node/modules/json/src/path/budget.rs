@@ -107,6 +107,12 @@ impl Budget {
         self.room.set(usize::MAX);
     }
 
+    /// Exchanges the regular expressions that have been paid for, so that a command's later budget
+    /// charges no more for a path than the one that it was checked with.
+    pub fn swap_patterns(&self, other: &Budget) {
+        self.patterns.swap(&other.patterns);
+    }
+
     pub(crate) fn room(&self) -> usize {
         self.room.get()
     }

@@ -146,12 +146,12 @@ fn compile(text: &[u8], is_for_ascii: bool, bytes_max: usize, steps: &mut usize)
     }
 }
 
-/// Returns how many states can be active at once. Of a class, that is one. The parser limits the
+/// Returns how many states can be active at once. Of a character or class, that is one. The parser limits the
 /// depth of the recursion.
 fn width(hir: &Hir) -> usize {
     match hir.kind() {
         HirKind::Empty | HirKind::Class(_) | HirKind::Look(_) => 1,
-        HirKind::Literal(literal) => literal.0.len(),
+        HirKind::Literal(literal) => String::from_utf8_lossy(&literal.0).chars().count(),
         HirKind::Capture(capture) => width(&capture.sub),
         HirKind::Repetition(it) => {
             let copies = it.max.unwrap_or(it.min).max(1) as usize;

@@ -71,6 +71,14 @@ fn each_pattern_is_compiled_once_for_a_large_array() {
 }
 
 #[test]
+fn a_list_of_words_costs_the_same_in_any_script() {
+    let word = |nth: u32| char::from_u32(0x4e00 + nth).unwrap().to_string().repeat(4);
+    let words = Vec::from_iter((0..200).map(word)).join("|");
+    let json = format!("[\"{}\"]", "é".repeat(50_000));
+    assert_eq!(matching(&json, &words), "[]");
+}
+
+#[test]
 fn costly_patterns_are_refused() {
     for pattern in [
         r"\w".repeat(10_000),
