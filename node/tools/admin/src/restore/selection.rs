@@ -328,6 +328,7 @@ mod tests {
             ("a.1.base.rdb", "REDIS0011", "only the base"),
             ("before-durable/dump.rdb", "REDIS0011", "became durable"),
             ("a.rdb.bz2", "BZh9", "unpack it"),
+            ("a.rdb.age", "age-encryption.org/v1\n", "is encrypted"),
         ] {
             let path = dir.path().join(name);
             fs::write(&path, content).expect("written");

@@ -159,6 +159,10 @@ impl Source {
         let refuse = |reason: &str| Err(format!("{} {reason}", path.display()));
         if is_archive(probe) {
             return refuse("is compressed or an archive: unpack it first");
+        } else if probe.starts_with(b"age-encryption.org/") {
+            return refuse(
+                "is encrypted: pass its archive's directory, or decrypt it with 'age -d'",
+            );
         } else if name == "nodes.json" {
             return refuse("describes a cluster backup: pass its directory instead of the files");
         } else if name == "manifest.json" {
