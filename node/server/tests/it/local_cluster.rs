@@ -96,9 +96,14 @@ struct LocalServer {
 
 impl LocalServer {
     fn start(directory: &Path, port: &str) -> LocalServer {
+        LocalServer::start_with_password(directory, port, "")
+    }
+
+    fn start_with_password(directory: &Path, port: &str, password: &str) -> LocalServer {
         let [out, err] = ["out", "err"].map(|name| directory.with_extension(name));
         let mut command = Command::new(server_program());
         command.args(["local-server", "--json", "--port", port]);
+        command.env("HOLDFAST_PASSWORD", password);
         command.current_dir(directory).stdin(Stdio::null());
         command.stdout(File::create(&out).expect("a file"));
         command.stderr(File::create(&err).expect("a file"));
@@ -198,6 +203,26 @@ fn local_server_survives_primary_loss_and_restarts() {
     client.ok("SELECT 7");
     assert_eq!(client.ask("GET b"), "2");
     again.interrupt();
+}
+
+#[test]
+fn local_server_restarts_after_a_command_has_set_a_password() {
+    let parent = tempfile::tempdir().expect("a temporary directory");
+    let directory = parent.path().join("server");
+    std::fs::create_dir(&directory).expect("made");
+    let port = base_port().to_string();
+    let output = || std::fs::read_to_string(directory.with_extension("err")).expect("its output");
+    let server = LocalServer::start_with_password(&directory, &port, "secret");
+    let mut client = Client::connect(server.primary()).expect("it answers");
+    client.ok("CONFIG SET requirepass secret");
+    server.interrupt();
+
+    LocalServer::start_with_password(&directory, &port, "wrong").interrupt();
+    let said = output();
+    assert!(said.contains("refuse this program's login"), "{said}");
+    assert!(said.contains(&format!("data {port}")), "{said}");
+    LocalServer::start_with_password(&directory, &port, "secret").interrupt();
+    assert!(output().contains("s  ready"), "{}", output());
 }
 
 /// `local-server` must report each new primary and restart killed nodes without backoff. The test

@@ -16,6 +16,12 @@ pub fn variable(option: &str) -> String {
     format!("HOLDFAST_{}", option.to_uppercase().replace('-', "_"))
 }
 
+/// Returns the password that the environment has for all servers.
+pub fn inherited_password(env: Environment) -> Option<String> {
+    let names = ["HOLDFAST_PASSWORD", "REDISCLI_AUTH"];
+    names.into_iter().filter_map(env).find(|it| !it.is_empty())
+}
+
 /// A password, by where it comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Password {
@@ -55,11 +61,11 @@ impl Login {
         env: Environment,
     ) -> Login {
         let option = |name: &str| matches.try_get_one::<String>(name).ok()?.cloned();
+        let inherited = inherited_password(env);
         let env = |name: &str| env(name).filter(|it| !it.is_empty());
         let own_option = |what| option(&format!("{}-{what}", role?));
         let own_variable = |what| env(&variable(&format!("{}-{what}", role?)));
         let has_file = matches.try_contains_id("password-file").unwrap_or(false);
-        let inherited = env("HOLDFAST_PASSWORD").or_else(|| env("REDISCLI_AUTH"));
         let passwords = [
             own_option("password").map(Password::Own),
             url.password.clone().map(Password::Own),

@@ -230,7 +230,7 @@ impl LocalCluster {
             // A degraded cluster is left running, because it can only be repaired while its nodes
             // are up, and the remaining nodes hold data.
             Err(lack) if self.formed && !self.signals.have_come() => {
-                let text = format!("the nodes keep running, but are not fully healthy: {lack}");
+                let text = format!("the nodes keep running, but may not be fully healthy: {lack}");
                 self.screen.step(&text);
                 self.observe(self.observer())
             }
@@ -277,7 +277,7 @@ impl LocalCluster {
         awaited.map(|it| it.plan.address()).collect()
     }
 
-    /// Returns an observer that uses the password in each node's configuration file.
+    /// Returns an observer that uses each node's own login.
     fn observer(&self) -> Observer {
         let mut observer = Observer::new(node::target(&self.nodes[0].plan));
         observer.logins = self

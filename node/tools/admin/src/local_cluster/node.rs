@@ -2,6 +2,7 @@
 
 use super::plan::{NodePlan, Shape};
 use crate::common::process::{Process, spawn};
+use holdfast_client::login::{environment, inherited_password};
 use holdfast_client::{Address, ClientError, Target};
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -32,12 +33,18 @@ pub fn start(shape: &Shape, node: &NodePlan, metrics_port: u16) -> Result<Proces
     begin().map_err(|error: io::Error| format!("cannot start the node on port {port}: {error}"))
 }
 
-/// The node's address, with the password from its configuration file.
+/// The node's address, with the password from its configuration file, or else the environment's
+/// login.
 pub fn target(node: &NodePlan) -> Target {
-    Target {
-        password: Some(node.password()).filter(|password| !password.is_empty()),
-        ..Target::plain(Address::Tcp(Ipv4Addr::LOCALHOST.to_string(), node.port))
+    let mut target = Target::plain(Address::Tcp(Ipv4Addr::LOCALHOST.to_string(), node.port));
+    target.password = Some(node.password()).filter(|it| !it.is_empty());
+    if target.password.is_none()
+        && let Some(password) = inherited_password(environment)
+    {
+        target.user = environment("HOLDFAST_USER").filter(|it| !it.is_empty());
+        (target.password, target.is_login_optional) = (Some(password), true);
     }
+    target
 }
 
 /// Reads a key. A primary serves keys only once it is the Raft leader and holds a lease.

@@ -15,6 +15,9 @@ use std::time::Duration;
 /// timeout.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
+const LOGIN_REFUSED: &str = "they refuse this program's login. It uses 'requirepass' from their \
+                             files, or else HOLDFAST_USER and HOLDFAST_PASSWORD";
+
 impl LocalCluster {
     /// Waits until the nodes are ready, after forming the cluster if it is new. The nodes of a
     /// durable server form it themselves. Returns the last observation.
@@ -79,6 +82,9 @@ impl LocalCluster {
         let result = converge(&mut observer, &seeds, awaited, timeout, |cluster| {
             // An exit is reported only once, and a refusal of a predicted cluster is ignored.
             stop = stop.take().or_else(|| self.check_all_running().err());
+            if !seeds.is_empty() && seeds.iter().all(|it| cluster.is_denied(it)) {
+                stop.get_or_insert_with(|| LOGIN_REFUSED.into());
+            }
             stop.clone()
                 .map_or_else(|| next(self, cluster), |it| Ok(Next::Refuse(it)))
         });

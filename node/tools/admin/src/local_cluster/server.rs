@@ -1,7 +1,7 @@
 //! The output of `holdfast local-server`, whose clients see a standalone server.
 
 use super::LocalCluster;
-use super::plan::SENTINEL_PORT_OFFSET;
+use super::plan::{Part, SENTINEL_PORT_OFFSET};
 use super::primary::Primary;
 use holdfast_planner::Cluster;
 
@@ -27,7 +27,8 @@ impl LocalCluster {
             let (port, pid) = (node.plan.port, node.pid());
             // An unreachable node will be restarted and rejoin as a replica.
             let role = node.role(primary == Some((port, pid))).as_str();
-            nodes.push(format!("{role} {port}"));
+            let is_unknown = primary.is_none() && node.plan.part != Part::Witness;
+            nodes.push(format!("{} {port}", if is_unknown { "data" } else { role }));
             objects.push(format!(r#"{{"role":"{role}","port":{port},"pid":{pid}}}"#));
         }
         let (nodes, objects, page) = (nodes.join("   "), objects.join(","), self.page_line());
