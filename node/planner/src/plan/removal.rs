@@ -76,7 +76,10 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     let mut at = Vec::new();
     for shard in cluster.shards_of(id) {
         match matched.wanted(shard) {
-            Some(wanted) => drop(wanted.complete(cluster, true)?),
+            Some(wanted) => {
+                wanted.complete(cluster, true)?;
+                wanted.none_leaving()?;
+            }
             None if cluster.has_data(shard) && shard.primary.is_none() => {
                 return Err(matched.no_primary(shard));
             }

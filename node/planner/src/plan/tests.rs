@@ -485,8 +485,10 @@ fn a_pinned_shape_follows_a_node_to_its_new_address() {
 #[test]
 fn a_member_stays_while_a_listed_one_is_leaving() {
     let world = World::cluster(&["a1 b1 b9 w1"]).with("b9", |it| it.is_leaving = true);
-    let next = next_step(&declared(&["a1 b9 w1"]), &world.observe());
-    assert_eq!(next, Next::Wait("b9:6379 is changing its shard".into()));
+    for world in [world.clone().without("b1"), world] {
+        let next = next_step(&declared(&["a1 b9 w1"]), &world.observe());
+        assert_eq!(next, Next::Wait("b9:6379 is changing its shard".into()));
+    }
 }
 
 #[test]
