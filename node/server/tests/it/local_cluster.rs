@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::harness::client::Reply;
 use crate::harness::cluster::{free_port, server_program};
 use crate::harness::{Client, Cluster, Router};
 use crate::tools;
@@ -212,9 +213,15 @@ fn local_server_restarts_after_a_command_has_set_a_password() {
     std::fs::create_dir(&directory).expect("made");
     let port = base_port().to_string();
     let output = || std::fs::read_to_string(directory.with_extension("err")).expect("its output");
-    let server = LocalServer::start_with_password(&directory, &port, "secret");
+    let mut server = LocalServer::start_with_password(&directory, &port, "secret");
     let mut client = Client::connect(server.primary()).expect("it answers");
     client.ok("CONFIG SET requirepass secret");
+    let first: u16 = port.parse().expect("a port");
+    server.wait("a node lacks the password", || {
+        let is_refusal = |reply| matches!(reply, Reply::Error(text) if text.starts_with(b"NOAUTH"));
+        let needs_login = |mut client: Client| is_refusal(client.run("PING"));
+        (first..first + 3).all(|port| Client::connect(port).is_ok_and(needs_login))
+    });
     server.interrupt();
 
     LocalServer::start_with_password(&directory, &port, "wrong").interrupt();
