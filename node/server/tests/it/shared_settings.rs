@@ -549,7 +549,11 @@ fn one_command_turns_on_tls() {
         let (mut cluster, all @ [a, ..]) = start();
         for (key, ca, error) in [
             ("missing.key", "ca.crt", "missing.key: "),
-            ("client.key", "ca.crt", "client.key, "),
+            (
+                "client.key",
+                "ca.crt",
+                "client.key: the private key does not",
+            ),
             ("node.key", "other.crt", "invalid peer certificate"),
             ("node.key", "ca.crt", ""),
         ] {
