@@ -6,6 +6,7 @@ mod compaction;
 mod leadership;
 mod probe;
 mod proposals;
+mod stall;
 pub(crate) mod witness;
 
 use std::sync::Arc;

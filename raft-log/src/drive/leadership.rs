@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use holdfast_ids::NodeId;
 use openraft::ServerState;
@@ -12,6 +13,7 @@ use openraft_rt::Instant as _;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use super::stall::CommitStall;
 use super::{POLL, UNAVAILABLE_ELECTION_TIMEOUTS, pace};
 use crate::clock::{Moment, promised_now};
 use crate::group::{Core, Metrics, SharedState};
@@ -31,6 +33,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
     let mut applied = core.applied.index.subscribe();
     let mut failed = core.log.watch_failed();
     let mut absent = NotServing::default();
+    let mut stall = CommitStall::default();
     let mut seen = standing.borrow_watched().clone();
     let mut announced = None;
     let mut pacing: Option<JoinHandle<()>> = None;
@@ -81,7 +84,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
             rt::spawn(async move { drop(raft.trigger().heartbeat().await) });
         }
         note_end(&core, &now);
-        look(&core, &now);
+        look(&core, &now, &mut stall);
         absent.look(&core, &now);
     }
     close(&core, 0, None);
@@ -167,6 +170,7 @@ fn note_end(core: &Core, metrics: &Metrics) {
 /// a leadership that has ended.
 fn close(core: &Core, term: u64, leader: Option<NodeId>) {
     core.leases.read.revoke();
+    core.log.hold_damaged_reads(false);
     if let Some(seat) = SharedState::lock(&core.shared).seat.take() {
         seat.fence.break_off();
         tracing::debug!(shard = %core.config.shard, term = seat.id.term, "leadership is over");
@@ -190,7 +194,7 @@ pub fn is_alone(core: &Core, metrics: &Metrics) -> bool {
     voters.next() == Some(core.config.me) && voters.next().is_none()
 }
 
-fn look(core: &Arc<Core>, metrics: &Metrics) {
+fn look(core: &Arc<Core>, metrics: &Metrics, stall: &mut CommitStall) {
     let leader = metrics
         .current_leader
         .filter(|leader| *leader != core.config.me)
@@ -215,7 +219,7 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     core.contact.on_leading(core.clock.now());
     note_matched(core, metrics);
     renew(core, metrics, leader_term);
-    speak(core, leader_term);
+    speak(core, leader_term, stall.poll(core, metrics, leader_term));
     let (seated, used, leaving) = {
         let shared = SharedState::lock(&core.shared);
         let seated = shared
@@ -360,9 +364,10 @@ fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
     }
 }
 
-/// Decides whether the leader sends heartbeats. If no quorum acknowledges them, they are paused for
-/// a while so that the other members can elect a new leader.
-fn speak(core: &Core, leader_term: LeaderId) {
+/// Decides whether the leader sends heartbeats. If no quorum acknowledges them, or damage has
+/// `stalled` the commits, they are paused for a while so that the other members can elect a new
+/// leader.
+fn speak(core: &Core, leader_term: LeaderId, stalled: Duration) {
     let now = core.clock.now();
     let since = core
         .leases
@@ -379,8 +384,9 @@ fn speak(core: &Core, leader_term: LeaderId) {
     // A leader that has been removed from the shard must stop sending heartbeats. Its remaining
     // followers have been removed too, but they ask other nodes about their membership only once
     // heartbeats stop.
-    let speaks = !core.removed.get() && (starved || speaks(silent, time_limit));
+    let speaks = !core.removed.get() && (starved || speaks(silent.max(stalled), time_limit));
     core.leases.speaks.store(speaks, Ordering::Relaxed);
+    core.log.hold_damaged_reads(!speaks);
     let unfollowed = !starved && silent >= time_limit;
     core.context.unfollowed.store(unfollowed, Ordering::Relaxed);
 }

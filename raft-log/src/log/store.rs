@@ -53,6 +53,8 @@ pub struct Shared {
     salts: AtomicBool,
     /// Set on shutdown, so that the writer stops waiting for disk space.
     ending: AtomicBool,
+    /// See [`LogStore::hold_damaged_reads`].
+    holds_damaged_reads: AtomicBool,
     pub activity: Activity,
 }
 
@@ -366,6 +368,7 @@ impl LogStore {
             cached: AtomicU64::new(0),
             salts: AtomicBool::new(false),
             ending: AtomicBool::new(false),
+            holds_damaged_reads: AtomicBool::new(false),
             activity: Activity::default(),
         });
         let (commands, receiver) = mpsc::unbounded_channel();
@@ -748,6 +751,13 @@ impl LogStore {
     /// without entries at once, so [`LogStore::damage`] can miss it.
     pub fn take_new_damage(&self) -> Option<String> {
         self.shared.lock().unreported_damage.take()
+    }
+
+    /// While `hold` is set, a replication stream that needs damaged entries waits. Otherwise it
+    /// sends empty requests, which act as heartbeats.
+    pub fn hold_damaged_reads(&self, hold: bool) {
+        let holds = &self.shared.holds_damaged_reads;
+        holds.store(hold, Ordering::Relaxed);
     }
 
     /// Returns the index up to which the log must be compacted to remove all damaged segments.

@@ -100,6 +100,9 @@ impl RaftLogReader<Types> for LogStore {
             // Return nothing for now. The member will receive that snapshot instead.
             Err(error) if disk::is_unreadable(&error) && is_committed => {
                 tokio::time::sleep(DAMAGE_RETRY).await;
+                while self.shared.holds_damaged_reads.load(Ordering::Relaxed) {
+                    tokio::time::sleep(DAMAGE_RETRY).await;
+                }
                 return Ok(Vec::new());
             }
             read => read?,

@@ -40,6 +40,8 @@ pub struct List {
     pub is_saving: bool,
     /// While set, entries add no items.
     pub is_discarding: bool,
+    /// While set, no snapshot begins, as during a write of many entries.
+    pub is_mid_write: bool,
 }
 
 #[derive(Clone)]
@@ -76,6 +78,9 @@ impl App for ListApp {
 
     async fn begin_snapshot(&mut self, path: PathBuf) -> io::Result<SnapshotTask> {
         let list = self.list.lock().unwrap().clone();
+        if list.is_mid_write {
+            return Err(io::Error::other("nothing new to snapshot"));
+        }
         let app = self.clone();
         Ok(Box::pin(async move {
             let last = list.last.ok_or_else(|| io::Error::other("empty"))?;

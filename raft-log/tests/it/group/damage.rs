@@ -340,6 +340,60 @@ fn a_leader_that_reads_a_damaged_entry_sends_a_snapshot_instead() {
     });
 }
 
+/// Returns a shard whose leader can commit only with the second node, which needs a damaged entry
+/// that no snapshot can cover. The witness has that entry. It is stopped, and cut off from the leader.
+async fn with_a_stalled_leader() -> (Cluster, [Node; 2]) {
+    let cluster = Cluster::new(|config| {
+        config.election_min = Duration::from_secs(1);
+        config.election_max = Duration::from_secs(2);
+        (config.cache_bytes, config.scrub_rate) = (0, 0);
+    });
+    let of_leader = cluster.apart();
+    let a = of_leader.one().await;
+    let b = cluster.join(1, Role::Data).await;
+    let witness = cluster.join(2, Role::Witness).await;
+    a.list.lock().unwrap().is_mid_write = true;
+    b.stop().await;
+    assert!(a.write("missed").await && a.write("later").await);
+    flip(&cluster.disk, 0, "missed");
+    let b = cluster.start(1, Role::Data).await;
+    until("the damage is found", LONG, || a.group.is_damaged()).await;
+    of_leader.cut(2);
+    witness.stop().await;
+    until("the leader accepts a write", LONG, || {
+        let leadership = a.leadership();
+        leadership.is_some_and(|it| a.group.propose(it, "stalled".into()).is_ok())
+    })
+    .await;
+    (cluster, [a, b])
+}
+
+#[test]
+fn a_leader_that_cannot_commit_because_of_damage_is_replaced() {
+    run(async {
+        let (cluster, [a, b]) = with_a_stalled_leader().await;
+        let _witness = cluster.start(2, Role::Witness).await;
+        // Only the witness can send these entries, as the leader.
+        until_repaired(&b, &["missed", "later"].map(String::from)).await;
+        let is_served = || a.leadership().or(b.leadership()).is_some();
+        until("a data node leads", LONG, is_served).await;
+        assert_eq!(a.group.failed().get(), None);
+    });
+}
+
+#[test]
+fn a_leader_keeps_the_only_reachable_copy_of_damaged_entries_in_memory() {
+    run(async {
+        let (_cluster, [a, b]) = with_a_stalled_leader().await;
+        let limit = a.group.snapshot_failures() + 3;
+        let has_waited = || a.group.snapshot_failures() >= limit;
+        until("three more snapshots fail", LONG, has_waited).await;
+        assert_eq!(a.group.failed().get(), None);
+        a.list.lock().unwrap().is_mid_write = false;
+        until_repaired(&b, &["missed", "later", "stalled"].map(String::from)).await;
+    });
+}
+
 #[test]
 fn a_damaged_small_file_is_restored_from_its_copy_at_a_start() {
     run(async {
