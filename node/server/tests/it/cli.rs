@@ -384,7 +384,7 @@ fn form_resumes_after_a_failover() {
     cluster.wait_voters(&[primary], 2);
     // The primary counts the replica as a voter before the replica knows of it.
     cluster.wait_voters(&[replica], 2);
-    cluster.client(replica).ok("CLUSTER FAILOVER");
+    cluster.request_failover(replica);
     cluster.wait("the replica to lead", |c| c.primary_of(0) == replica);
 
     let (success, output) = form(&cluster);

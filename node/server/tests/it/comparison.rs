@@ -36,7 +36,7 @@ fn a_diverged_counter_is_reported_until_the_wrong_copy_is_replaced() {
     assert_eq!(words(&client.run("HOLDFAST DIFFERENCES")), "");
 
     // The wrong copy becomes the primary, so the repair must take the replica's data.
-    cluster.client(bad).ok("CLUSTER FAILOVER");
+    cluster.request_failover(bad);
     cluster.wait("the failover", |cluster| cluster.primary_of(0) == bad);
     expect(cluster, "status", good, 1, "1 key: \"counter\"");
     let (code, text) = holdfast(cluster, "node resync --yes", &[bad]);

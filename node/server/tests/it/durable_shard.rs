@@ -306,7 +306,7 @@ fn replica_notifies_watching_and_blocked_clients() {
         found.contains("{t}s") && !found.contains("expired"),
         "{found}"
     );
-    cluster.client(replica).ok("CLUSTER FAILOVER");
+    cluster.request_failover(replica);
     cluster.wait("the replica to lead", |cluster| {
         cluster.primary_of(0) == replica
     });
@@ -459,7 +459,7 @@ fn blocked_clients_follow_a_planned_failover() {
     cluster.wait("both to wait", |cluster| {
         cluster.client(primary).info("clients", "blocked_clients") == Some("2".into())
     });
-    cluster.client(replica).ok("CLUSTER FAILOVER");
+    cluster.request_failover(replica);
     let answer = words(&popping.receive().expect("an answer"));
     let port = cluster.port(replica).to_string();
     assert!(

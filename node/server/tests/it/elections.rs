@@ -67,7 +67,7 @@ pub(crate) fn fail_over(cluster: &mut Cluster, to: NodeRef, from: NodeRef) {
             known.contains(&replica)
         })
     });
-    cluster.client(to).ok("CLUSTER FAILOVER");
+    cluster.request_failover(to);
     cluster.wait("the planned failover", |c| {
         let role = |node| c.client(node).info("replication", "role");
         role(to).as_deref() == Some("master") && role(from).as_deref() == Some("slave")

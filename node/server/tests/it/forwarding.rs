@@ -285,7 +285,7 @@ fn a_script_sent_once_runs_on_every_primary_of_a_cluster() {
             assert_eq!(clients[0].ask(&format!("EVALSHA {SHA} 1 b")), "1");
         }
     }
-    cluster.client(replica).ok("CLUSTER FAILOVER");
+    cluster.request_failover(replica);
     cluster.wait("the replica leads", |it| it.primary_of(3300) == replica);
     for c in &mut clients {
         for key in ["a", "b"] {

@@ -385,7 +385,7 @@ fn a_killed_durable_node_reuses_its_graphs_without_a_snapshot() {
 fn assert_handover_waits(
     mut cluster: Cluster,
     [primary, replica]: [NodeRef; 2],
-    request: impl FnOnce(&Cluster) -> NodeRef,
+    request: impl FnOnce(&mut Cluster) -> NodeRef,
 ) {
     let mut c = cluster.client(primary);
     c.ok("CONFIG SET shutdown-timeout 600");
@@ -399,7 +399,7 @@ fn assert_handover_waits(
     cluster.wait("the build", |it| {
         is_indexing(&mut c) && is_indexing(&mut it.client(replica))
     });
-    let waiter = request(&cluster);
+    let waiter = request(&mut cluster);
     cluster.wait("the reason", |it| it.log(waiter).contains("Waiting before"));
     c.ok("SET key value");
     assert_eq!(c.ask("PING"), "PONG");
@@ -426,7 +426,7 @@ fn a_stopping_primary_serves_until_its_successor_has_its_indexes() {
 fn cluster_failover_waits_for_the_indexes() {
     let (cluster, [primary, replica, _]) = Cluster::one_durable_shard();
     assert_handover_waits(cluster, [primary, replica], |cluster| {
-        cluster.client(replica).ok("CLUSTER FAILOVER");
+        cluster.request_failover(replica);
         replica
     });
 }

@@ -159,7 +159,7 @@ impl System {
         match failover {
             Failover::Crash => self.nodes.kill(primary),
             Failover::Planned if self.is_cluster => {
-                self.nodes.client(replica).ok("CLUSTER FAILOVER");
+                self.nodes.request_failover(replica);
             }
             Failover::Planned => self.nodes.client(primary).ok("FAILOVER"),
         }

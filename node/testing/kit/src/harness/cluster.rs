@@ -12,6 +12,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::client::{Client, text, words};
 use super::router::Router;
+use crate::notation::show;
 use crate::ports;
 
 const BUS: u16 = 10_000;
@@ -606,6 +607,18 @@ impl Cluster {
                 .client(node)
                 .run(&format!("CLUSTER REPLICATE {id}"))
                 .is_ok()
+        });
+    }
+
+    /// Runs `CLUSTER FAILOVER`, retrying while `replica` has no bus link to its primary. On a busy
+    /// machine, a link is reopened after a late pong.
+    #[track_caller]
+    pub fn request_failover(&mut self, replica: NodeRef) {
+        self.wait("CLUSTER FAILOVER to be accepted", |cluster| {
+            let reply = cluster.client(replica).run("CLUSTER FAILOVER");
+            let text = show(&reply);
+            assert!(reply.is_ok() || text.contains("Master is down"), "{text}");
+            reply.is_ok()
         });
     }
 
