@@ -53,6 +53,8 @@ struct State {
     refuse_opening: bool,
     /// Inodes that cannot be opened.
     denied: Vec<u64>,
+    /// An inode that cannot be written, and the error.
+    unwritable: Option<(u64, io::ErrorKind)>,
     /// Incremented on each crash to invalidate older handles.
     generation: u64,
 }
@@ -272,6 +274,12 @@ impl MemDisk {
         state.denied.extend(inode);
     }
 
+    /// Makes writes to one file fail with `error`, or lets them succeed again.
+    pub fn fail_writes(&self, path: &Path, error: Option<io::ErrorKind>) {
+        let mut state = self.lock_state();
+        state.unwritable = state.names.get(path).copied().zip(error);
+    }
+
     /// Sets whether opening a file fails, as if file descriptors were exhausted.
     pub fn refuse_opening(&self, refuse: bool) {
         self.lock_state().refuse_opening = refuse;
@@ -345,6 +353,9 @@ impl DiskFile for MemFile {
 
     fn write_at(&self, offset: u64, data: Bytes) -> DiskFuture<'_, ()> {
         MemDisk::done(self.with(true, |state| {
+            if let Some((_, error)) = state.unwritable.filter(|(it, _)| *it == self.inode) {
+                return Err(error.into());
+            }
             if let Some(capacity) = state.capacity {
                 let old = state.inodes.entry(self.inode).or_default().current.len() as u64;
                 let grows = (offset + data.len() as u64).saturating_sub(old);

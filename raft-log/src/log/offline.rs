@@ -170,8 +170,8 @@ impl Offline {
             salt: segment.salt,
         };
         let (mut file, offset) = (WatermarkFile::default(), segment.len);
-        file.write(&*self.disk, &self.dir, Watermark { head, offset })
-            .await;
+        file.overwrite(&*self.disk, &self.dir, Watermark { head, offset })
+            .await?;
         let mut running = self.opened.running;
         let mut buf = BytesMut::new();
         let mut first = 0;

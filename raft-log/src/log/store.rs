@@ -380,7 +380,7 @@ impl LogStore {
             receiver,
             opened,
         );
-        writer.begin().await;
+        writer.begin().await?;
         writer::spawn(writer)?;
         Ok((LogStore { shared, commands }, fresh))
     }

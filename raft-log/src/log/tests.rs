@@ -458,6 +458,28 @@ fn watermark_distinguishes_a_lost_tail_from_a_torn_one() {
     });
 }
 
+#[test]
+fn no_entry_is_acknowledged_behind_a_stale_watermark() {
+    use std::io::ErrorKind::{Other, StorageFull};
+    run(async {
+        let synced = owner().dir.join("synced");
+        for error in [Other, StorageFull] {
+            let disk = MemDisk::new();
+            let (mut log, _) = open(&disk).await.unwrap();
+            assert!(append(&mut log, vec![entry(1, 0)]).await);
+            disk.fail_writes(&synced, Some(error));
+            let is_acknowledged = append(&mut log, vec![entry(1, 1)]).await;
+            let is_empty = disk.content(&synced).unwrap().is_empty();
+            assert_eq!([is_acknowledged, is_empty], [error == StorageFull; 2]);
+            log.close().await;
+
+            // A member also acknowledges the entries that it has recovered.
+            disk.kill();
+            assert_eq!(open(&disk).await.is_ok(), error == StorageFull);
+        }
+    });
+}
+
 /// Recovery must ignore bytes in a torn entry's payload that look like a later record.
 #[test]
 fn record_forged_in_a_payload_is_ignored_by_recovery() {

@@ -102,22 +102,56 @@ pub struct WatermarkFile {
 }
 
 impl WatermarkFile {
-    /// A failure, for example on a full disk, leaves the file stale or empty.
-    pub async fn write(&mut self, disk: &dyn Disk, dir: &Path, watermark: Watermark) {
-        if self.file.is_none() {
-            self.file = disk.open(&path(dir), OpenMode::Create).await.ok();
+    /// Like [`WatermarkFile::overwrite`], but tolerates a full disk, and a missing file that cannot
+    /// be created. The file is then left empty or missing, so the end of the log is unverified.
+    ///
+    /// # Errors
+    /// The file may hold an older watermark. Nothing after that may be acknowledged, because
+    /// recovery could mistake its loss for a torn write.
+    pub async fn write(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        watermark: Watermark,
+    ) -> io::Result<()> {
+        let end = (watermark.head.number, watermark.offset);
+        let Err(error) = self.overwrite(disk, dir, watermark).await else {
+            return Ok(());
+        };
+        tracing::debug!("failed to write the log's watermark: {error}");
+        let Some(file) = &self.file else {
+            let is_blank = Watermark::is_blank(disk, dir).await.unwrap_or(false);
+            return if is_blank { Ok(()) } else { Err(error) };
+        };
+        let is_full = disk::is_full(&error);
+        let is_partial = match read_head(disk, &path(dir)).await {
+            Ok(Some((head, offset))) if (head.number, offset) == end => return Ok(()),
+            stored => matches!(stored, Ok(None)),
+        };
+        // A partial write would look like a damaged log.
+        if is_full || is_partial {
+            self.is_durable = false;
+            file.set_len(0).await?;
         }
-        let Some(file) = &self.file else { return };
-        if let Err(error) = file.write_at(0, watermark.encode()).await {
-            tracing::debug!("failed to write the log's watermark: {error}");
-            // A partial write would look like a damaged log.
-            if let Err(StartError::Corrupt { .. }) = Watermark::verify(disk, dir).await {
-                let _ = file.set_len(0).await;
-                self.is_durable = false;
-            }
-        } else if !self.is_durable {
+        if is_full { Ok(()) } else { Err(error) }
+    }
+
+    /// Creates the file if necessary, and stores `watermark` in it.
+    pub async fn overwrite(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        watermark: Watermark,
+    ) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(disk.open(&path(dir), OpenMode::Create).await?),
+        };
+        file.write_at(0, watermark.encode()).await?;
+        if !self.is_durable {
             self.is_durable = file.sync().await.is_ok() && disk.sync_dir(dir).await.is_ok();
         }
+        Ok(())
     }
 
     pub async fn sync(&self) -> io::Result<()> {

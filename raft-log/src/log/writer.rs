@@ -173,8 +173,8 @@ impl Writer {
     }
 
     /// Durably records the log's end in the `synced` file. Called when the log is opened.
-    pub async fn begin(&mut self) {
-        self.write_watermark().await;
+    pub async fn begin(&mut self) -> std::io::Result<()> {
+        self.write_watermark().await
     }
 
     /// Runs until all senders are gone or the disk fails.
@@ -303,8 +303,12 @@ impl Writer {
             self.put(&mut buf, &Record::Committed(id));
             self.state.committed = Some(id);
         }
+        if restores_watermark {
+            self.watermark = WatermarkFile::default();
+        }
         let result = match buf.has_remaining() {
             false if probes => self.probe().await,
+            false if restores_watermark => self.write_watermark().await,
             false => Ok(()),
             true => self.write(buf, &mut changes).await,
         };
@@ -313,10 +317,6 @@ impl Writer {
             self.shared.fail(e.to_string());
             dones.into_iter().for_each(|done| done.fail(e));
             return result;
-        }
-        if restores_watermark {
-            self.watermark = WatermarkFile::default();
-            self.write_watermark().await;
         }
         let (purged, before) = self.publish(changes, flushed_seq);
         for done in dones {
@@ -391,13 +391,12 @@ impl Writer {
         self.preallocation.on_synced(planned.elapsed());
         self.offset += len as u64;
         self.flushed_running = self.running;
-        self.write_watermark().await;
-        Ok(())
+        self.write_watermark().await
     }
 
     /// A full disk is no failure here, because the log itself may still have preallocated space.
     async fn probe(&mut self) -> std::io::Result<()> {
-        self.write_watermark().await;
+        self.write_watermark().await?;
         match self.watermark.sync().await {
             Err(e) if is_full(&e) => Ok(()),
             synced => synced,
@@ -406,19 +405,19 @@ impl Writer {
 
     /// Records the log's durable end in the `synced` file. All records written so far must be
     /// durable.
-    async fn write_watermark(&mut self) {
+    async fn write_watermark(&mut self) -> std::io::Result<()> {
         // Skip the write under the simulator's injected bug that omits the sync. Recovery would
         // otherwise report the lost writes as disk damage, and the simulator could not detect them
         // as data loss.
         if injected("ack_before_fsync") {
-            return;
+            return Ok(());
         }
         let watermark = Watermark {
             head: self.head(self.number, self.salt),
             offset: self.offset,
         };
         let (disk, dir) = (&*self.disk, &self.owner.dir);
-        self.watermark.write(disk, dir, watermark).await;
+        self.watermark.write(disk, dir, watermark).await
     }
 
     /// Returns a segment head with the log's state after its last record.
