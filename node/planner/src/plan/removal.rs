@@ -84,7 +84,11 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
                 return Err(matched.no_primary(shard));
             }
             None if cluster.has_data(shard) => {
-                return Err(format!("shard {} has not been drained", shard.name()));
+                // The later stages wait for an omitted shard too, and know what delays its drain.
+                return match matched.omitted().any(|it| it.id == shard.id) {
+                    true => Ok(Next::Done),
+                    false => Err(format!("shard {} has not been drained", shard.name())),
+                };
             }
             None => {}
         }

@@ -215,3 +215,11 @@ fn removing_a_differing_copy_from_a_server_needs_force() {
         .with("b9", |it| it.durable_nodes = list.to_vec());
     assert_differing_copy_is_kept(&world);
 }
+
+#[test]
+fn a_lost_witness_of_an_undrained_shard_does_not_hide_what_delays_the_drain() {
+    let world = World::cluster(&["a1 b1 c1 d1 w1", "a2 b2 w1"]);
+    let cluster = world.without("w1").without("b1").observe();
+    let next = next_step(&declared(&["a1 b1 c1 d1"]), &cluster);
+    assert_eq!(next, Next::Wait(cluster.silence("b1:6379")));
+}
