@@ -254,7 +254,11 @@ async fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
                 "{damage}. A new snapshot replaces this file. Check the disk"
             );
         }
-        Role::Witness => core.log.fail(damage.clone()),
+        Role::Witness => {
+            let has_failed = &core.compaction.has_failed_for_damage;
+            has_failed.store(true, Ordering::Relaxed);
+            core.log.fail(damage.clone());
+        }
     }
     Some(damage)
 }

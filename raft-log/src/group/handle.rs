@@ -129,10 +129,11 @@ impl Group {
         self.core.repair.is_pending()
     }
 
-    /// Returns whether a segment or the snapshot is known to be damaged. If the group has failed,
-    /// restarting it repairs them from the other members.
+    /// Returns whether a segment or the snapshot is known to be damaged, or such damage has failed
+    /// the group. Restarting a failed group repairs them from the other members.
     pub fn is_damaged(&self) -> bool {
-        self.core.damage().is_some()
+        let has_failed = &self.core.compaction.has_failed_for_damage;
+        has_failed.load(Ordering::Relaxed) || self.core.damage().is_some()
     }
 
     /// Like [`Group::is_damaged`], but first verifies the snapshot, because the [`App`] reads that

@@ -80,6 +80,9 @@ pub(crate) struct Compaction {
     pub cover_wanted: AtomicU64,
     /// Number of failed snapshots and compactions.
     pub failures: AtomicU64,
+    /// Whether this witness has failed its group because of damage. A compaction in progress may
+    /// still remove the damaged file.
+    pub has_failed_for_damage: AtomicBool,
     /// Whether readers held back the last compaction.
     pub is_retaining: AtomicBool,
     /// Number of received snapshots that are waiting for the `App` to finish earlier work.

@@ -340,6 +340,23 @@ fn a_leader_that_reads_a_damaged_entry_sends_a_snapshot_instead() {
     });
 }
 
+/// The node reopens a witness's log that has failed because of damage, and exits on other failures.
+#[test]
+fn a_failed_witness_reports_damage_after_the_damaged_segment_is_gone() {
+    run(async {
+        let cluster = Cluster::new(scrub_often);
+        let witness = cluster.start(0, Role::Witness).await;
+        // The writer replaces a segment without entries at once.
+        let segment = files(&cluster.disk, 0, "log").remove(0);
+        flip_at(&cluster.disk, &segment, 30);
+        let has_failed = || witness.group.failed().get().is_some();
+        until("the group fails", LONG, has_failed).await;
+        witness.group.stop().await;
+        assert!(!files(&cluster.disk, 0, "log").contains(&segment));
+        assert!(witness.group.is_damaged());
+    });
+}
+
 /// Returns a shard whose leader can commit only with the second node, which needs a damaged entry
 /// that no snapshot can cover. The witness has that entry. It is stopped, and cut off from the leader.
 async fn with_a_stalled_leader() -> (Cluster, [Node; 2]) {
