@@ -186,6 +186,13 @@ impl Handler<'_> {
                 "wrong number of arguments for 'cluster|{name}' command"
             ));
         }
+        // A replica does not announce its own slots, but would defend them against its primary.
+        if !del && self.bus.is_plain_replica() {
+            let range = if by_range { "RANGE" } else { "" };
+            return fail(format!(
+                "Please use ADDSLOTS{range}/DELSLOTS{range} only with primaries."
+            ));
+        }
         let mut slots = SlotSet::new();
         let mut add = |start: u16, end: u16| -> Result<(), String> {
             for slot in start..=end {

@@ -774,6 +774,29 @@ fn shard_follows_a_primary_once_known_to_be_plain() {
     assert_eq!(shard.asked, [(token, ShardRequest::Follow(primary))]);
 }
 
+#[test]
+fn a_plain_replica_takes_no_slots() {
+    let mut s = setup();
+    let cfg = BusConfig {
+        port: 7001,
+        bus_port: 17001,
+        ..BusConfig::default()
+    };
+    let mut primary = Bus::new(cfg, name(2), ShardId([0x52; 20]), 8, NOW);
+    s.check("MEET 127.0.0.1 7001", "+OK");
+    talk([&mut s.bus, &mut primary]);
+    s.check(&format!("REPLICATE {}", name(2)), "+OK");
+    s.check(
+        "ADDSLOTS 5",
+        "-ERR Please use ADDSLOTS/DELSLOTS only with primaries.",
+    );
+    s.check(
+        "ADDSLOTSRANGE 5 6",
+        "-ERR Please use ADDSLOTSRANGE/DELSLOTSRANGE only with primaries.",
+    );
+    assert!(s.bus.is_unassigned(5));
+}
+
 /// If `CLUSTER REPLICATE` names a primary that has not yet reported whether it is durable, that
 /// primary must be pinged immediately. Otherwise the command would wait for the next regular ping.
 #[test]
