@@ -253,6 +253,30 @@ fn file(raft_dir: &Path, step: usize) -> PathBuf {
     raft_dir.join(STEPS[step].1)
 }
 
+/// Reads a saved stage. A damaged file counts as missing, so the node follows its peers again.
+///
+/// # Errors
+/// Fails on any other disk error, which may be temporary. A node that ignored it would announce a
+/// rollback period, and new nodes would adopt that.
+async fn load(disk: &dyn Disk, raft_dir: &Path, step: usize) -> io::Result<Option<UpgradeStage>> {
+    use io::ErrorKind::{FileTooLarge, InvalidData};
+    let path = file(raft_dir, step);
+    let saved = match id_files::read::<String>(disk, &path).await {
+        Ok(None) => return Ok(None),
+        Ok(Some(name)) => NAMES.iter().find(|it| it.1 == name),
+        Err(error) if matches!(error.kind(), FileTooLarge | InvalidData) => None,
+        Err(error) => {
+            let text = format!("{error}. If this file stays unreadable, delete it");
+            return Err(io::Error::new(error.kind(), text));
+        }
+    };
+    if saved.is_none() {
+        let file = path.display();
+        warn!("{file} is damaged, so the upgrade counts as not finalized. Check the disk");
+    }
+    Ok(saved.map(|it| it.0))
+}
+
 async fn save(
     disk: &dyn Disk,
     raft_dir: &Path,
@@ -306,13 +330,9 @@ fn next_stage(
 impl Step {
     async fn restore(&mut self, env: &Env, is_empty: bool) -> io::Result<()> {
         let dir = &env.settings.raft_dir;
-        // A damaged file counts as missing. The node then follows its peers again.
-        let saved = id_files::read::<String>(&*env.disk, &file(dir, self.index)).await;
-        let saved = saved.ok().flatten();
-        let saved = NAMES.iter().find(|it| Some(it.1) == saved.as_deref());
-        self.stage = match saved {
+        self.stage = match load(&*env.disk, dir, self.index).await? {
             _ if env.settings.format_level < STEPS[self.index].0 => Old,
-            Some((stage, _)) if !is_empty => *stage,
+            Some(stage) if !is_empty => stage,
             None if !is_empty => Reversible,
             _ => {
                 let stage = if env.settings.has_bus { New } else { Installed };
@@ -407,6 +427,23 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_damaged_stage_counts_as_missing() {
+        let (disk, dir) = (disk::MemDisk::new(), Path::new("/raft"));
+        disk.create_dir_all(dir).await.unwrap();
+        assert_eq!(load(&disk, dir, 1).await.unwrap(), None);
+        for text in ["instal\0ed".to_owned(), "x".repeat(1000)] {
+            let path = file(dir, 1);
+            disk::replace(&disk, &path, text.into()).await.unwrap();
+            assert_eq!(load(&disk, dir, 1).await.unwrap(), None);
+        }
+        save(&disk, dir, 1, Installed).await.unwrap();
+        assert_eq!(load(&disk, dir, 1).await.unwrap(), Some(Installed));
+        disk.deny(&file(dir, 1));
+        let error = load(&disk, dir, 1).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+    }
 
     #[test]
     fn an_empty_node_takes_the_stage_of_its_system() {
