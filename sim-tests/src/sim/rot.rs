@@ -15,6 +15,9 @@ const UNCHECKED: [&str; 4] = ["node", "shard", "entering", "nodes.conf"];
 /// The small files whose loss a node must repair.
 const EXPENDABLE: [&str; 3] = ["node", "synced", "identity"];
 
+/// Files whose copy can be missing, and without which a node does not start.
+const ESSENTIAL: [&str; 2] = ["identity", "settings"];
+
 /// A corrupted file, with its contents before and after.
 pub struct Damaged {
     pub path: PathBuf,
@@ -73,7 +76,7 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
     let intact = content(disk, path)?;
     // A stopped node that has lost both copies of a file must be replaced, so leave it one.
     let [original, copy] = ["", "copy"].map(|it| content(disk, &path.with_extension(it)));
-    if (copy.is_some() || path.ends_with("identity")) && original != copy {
+    if (copy.is_some() || ESSENTIAL.iter().any(|it| path.ends_with(it))) && original != copy {
         return None;
     }
     // Find the end of the actual data, ignoring the preallocated zeros at the end of a log segment.

@@ -5,7 +5,7 @@ use super::stalls::Stalls;
 use super::upgrades::Release;
 use super::{rot, saved_views, strikes};
 use crate::disk::{Copy as DiskCopy, Faults, SimDisk};
-use crate::plan::{Fault, Plan, Rot, When};
+use crate::plan::{Fault, Plan, Rot, Target, When};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_executor::executor::Executor;
@@ -15,7 +15,7 @@ use holdfast_shard::entry::Level;
 use madsim::net::NetSim;
 use madsim::runtime::{Handle, NodeHandle};
 use madsim::time::sleep;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -144,6 +144,8 @@ struct Inner {
     /// its slot to be reassigned.
     given_up: BTreeMap<u32, (u32, bool)>,
     favoured: Vec<u32>,
+    /// The nodes with a damaged file that an operator is about to restore.
+    awaiting_operator: BTreeSet<usize>,
 }
 
 /// Upper bound on the duration of any planned fault.
@@ -206,6 +208,7 @@ impl World {
             moves: 0,
             given_up: BTreeMap::new(),
             favoured: Vec::new(),
+            awaiting_operator: BTreeSet::new(),
         };
         let world = World {
             plan: Arc::new(plan),
@@ -713,18 +716,30 @@ impl World {
             self.start(node);
             rot::after_syncs(&disk, syncs).await;
         }
-        let damaged = rot::damage(&mut disk.core(), &rot);
+        // The operator would take a file that is damaged twice for one that the node has rewritten.
+        let is_spared =
+            rot.target == Target::SmallFile && self.lock().awaiting_operator.contains(&node);
+        let damaged = if is_spared {
+            None
+        } else {
+            rot::damage(&mut disk.core(), &rot)
+        };
         if let Some(rot::Damaged { path, offset, .. }) = &damaged {
             let file = path.display();
             self.note(format_args!("damaged n{node} {file} at {offset}"));
+        }
+        let for_operator = damaged.filter(rot::Damaged::needs_operator);
+        if for_operator.is_some() {
+            self.lock().awaiting_operator.insert(node);
         }
         if matches!(when, When::Killed | When::Crashed) {
             sleep(Duration::from_millis(50)).await;
             self.start(node);
         }
-        if let Some(damaged) = damaged.filter(rot::Damaged::needs_operator) {
+        if let Some(damaged) = for_operator {
             sleep(OPERATOR_DELAY).await;
             damaged.undo(&mut disk.core());
+            self.lock().awaiting_operator.remove(&node);
         }
     }
 
