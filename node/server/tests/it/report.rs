@@ -181,7 +181,11 @@ fn a_migration_is_listed_until_it_ends_and_a_witness_leaves_single_shards() {
     });
     assert_eq!(report(&cluster, target).logs[0].slots, [(0, 16383)]);
 
-    wait_report(&mut cluster, source, |it| it.usage.keys == 0);
+    // The target needs the source until it has taken over users and settings.
+    wait_report(&mut cluster, source, |it| {
+        let role = it.settings_role.as_ref();
+        it.usage.keys == 0 && role.is_some_and(|it| it.shard == to.shard)
+    });
     client.ok("CLUSTER RESET HARD");
     wait_report(&mut cluster, witness, |it| it.log(&from.shard).is_none());
     let mut client = cluster.client(witness);
