@@ -104,6 +104,7 @@ pub struct WatermarkFile {
 impl WatermarkFile {
     /// Like [`WatermarkFile::overwrite`], but tolerates a full disk, and a missing file that cannot
     /// be created. The file is then left empty or missing, so the end of the log is unverified.
+    /// A failed write is also harmless if the file already holds `watermark`.
     ///
     /// # Errors
     /// The file may hold an older watermark. Nothing after that may be acknowledged, because

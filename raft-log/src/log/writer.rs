@@ -173,6 +173,9 @@ impl Writer {
     }
 
     /// Durably records the log's end in the `synced` file. Called when the log is opened.
+    ///
+    /// # Errors
+    /// See [`WatermarkFile::write`].
     pub async fn begin(&mut self) -> std::io::Result<()> {
         self.write_watermark().await
     }
