@@ -10,8 +10,9 @@ use madsim::time::sleep;
 use std::time::Duration;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time allowed for the move after healing, in µs. It may have to wait for an upgrade.
-const MOVE_US: u64 = 60_000_000;
+/// Time allowed for the move after healing, in µs. It may have to wait for an upgrade, and for
+/// `repl-timeout` (60 s) to end a migration whose link broke silently.
+const MOVE_US: u64 = 90_000_000;
 
 /// Returns the number of takeovers that a node knows of. The conversion is the first.
 pub async fn epoch(world: &World, machine: usize) -> u64 {
