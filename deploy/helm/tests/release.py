@@ -1,6 +1,7 @@
 """Drives one release of the chart with kubectl and helm."""
 
 import json
+import os
 import subprocess
 import time
 from pathlib import Path
@@ -160,7 +161,9 @@ class Release:
         argv = [*self.namespace.kubectl_argv, "exec", "--stdin", "writer", "--", *program]
         argv += [self.name, self.password(), self.mode]
         pipe = subprocess.PIPE
-        self.writer = subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True)
+        # Over WebSocket, kubectl 1.34 drops the stream about 60 s after a write to stdin.
+        env = {**os.environ, "KUBECTL_REMOTE_COMMAND_WEBSOCKETS": "false"}
+        self.writer = subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True, env=env)
         check(self.writer.stdout.readline() == "ready\n", "the writer did not start")
 
     def stop_writer(self):
