@@ -222,4 +222,25 @@ mod tests {
         let finished = tokio::time::timeout(Duration::from_secs(60), finished);
         assert_eq!(finished.await, Ok(Ok(())));
     }
+
+    #[test]
+    fn when_no_thread_can_be_created_a_job_waits_for_an_existing_one_or_fails() {
+        // The stack is larger than the address space.
+        static POOL: Pool = Pool::new(64, Duration::ZERO).with_stack(1 << 60);
+        let (done, finished) = mpsc::channel();
+        let job = |number: u32| -> Job {
+            let done = done.clone();
+            Box::new(move || done.send(number).unwrap())
+        };
+        assert!(POOL.run(job(0)).is_err());
+
+        // The pool has one thread, which is busy until two jobs have arrived.
+        lock(&POOL.state).threads = 1;
+        POOL.run(job(1)).unwrap();
+        POOL.run(job(2)).unwrap();
+        thread::spawn(|| POOL.work());
+        for number in [1, 2] {
+            assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(number));
+        }
+    }
 }
