@@ -1,6 +1,7 @@
 //! Tests of JSON documents as key values.
 
 use holdfast_engine::Mode;
+use holdfast_engine::compare::{Budget, Cursor, Range};
 use holdfast_fixtures::Node;
 use holdfast_json_commands as _;
 use holdfast_rdb::DumpCodec;
@@ -255,4 +256,28 @@ fn mset_applies_all_regular_expression_filters_or_none() {
         JSON.MSET f $[0] '"é"' f '$[?(@=~"e|.{50000}")]' 3 => (error) LIMIT Regular expression is too large: repeat less, or use ASCII classes
         JSON.MGET d e f $[0] => ["[1]" "[2]" "[\"e\"]"]"#,
     );
+}
+
+/// Serializing takes several nanoseconds per byte, and clients wait during a step.
+#[test]
+fn a_comparison_step_is_charged_for_serializing_a_document() {
+    let mut node = node();
+    let text = format!("[{}0]", "1234567,".repeat(50_000));
+    let reply = node.raw(&[b"JSON.SET", b"d", b".", text.as_bytes()]);
+    assert_eq!(reply, b"+OK\r\n");
+    let range = Range {
+        from: Cursor::START,
+        to: Cursor::END,
+        now_ms: node.now_ms,
+        has_member_order: true,
+    };
+    let finishes_at = |ns_per_byte: usize| {
+        let budget = Budget {
+            ns: ns_per_byte * text.len(),
+            keys: usize::MAX,
+        };
+        node.engine.digest_range(&range, budget).1 == Cursor::END
+    };
+    assert!(!finishes_at(3));
+    assert!(finishes_at(12));
 }

@@ -53,6 +53,8 @@ fn patterns_follow_unicode_rules() {
         (r"\p{Lu}", r#"["DÉF","K"]"#),
         (r"^[\p{Ll}--e]+$", r#"["déf"]"#),
         (r"(?i)\x{212A}", r#"["K"]"#),
+        ("^[a-é]+$", r#"["def","déf"]"#),
+        ("^d[eé]f$", r#"["def","déf"]"#),
         (r"^d(?-u:\w)f$", r#"["def","d1f"]"#),
         ("^d.f$", r#"["def","déf","d1f","d٣f"]"#),
         ("(", "[]"),
