@@ -8,14 +8,16 @@ use crate::journal::mock_group::{Group, ME};
 use crate::journal::quorum::QuorumJournal;
 use crate::migration::slot_change_refusal;
 use crate::replication::primary::Stage;
-use crate::requests::{NotePeerReport, ReportStandby};
+use crate::requests::{NoteLinkProblem, NotePeerReport, ReportStandby};
 use holdfast_feed::{Position, Tag};
 use holdfast_ids::{ShardId, SlotRanges};
 use holdfast_raft_log::{Committed, Leadership, LeadershipId};
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
-use holdfast_standby::{Action, Change, Key, Progress, Report, Request, Role, Terms};
+use holdfast_standby::{
+    Action, Change, Key, Problem, ProblemKind, Progress, Report, Request, Role, Terms,
+};
 use std::sync::Arc;
 
 const OWN: ShardId = ShardId([9; 20]);
@@ -288,6 +290,37 @@ fn a_mirror_reports_a_demoted_source() {
 }
 
 #[test]
+fn a_reported_problem_hides_that_of_the_link_until_the_report_is_overdue() {
+    #[track_caller]
+    fn check(site: &mut Site, problem: &str) {
+        let info = site.run("INFO everything\n");
+        let shown = info
+            .lines()
+            .find_map(|it| it.strip_prefix("standby_problem:"));
+        assert_eq!(shown, Some(problem));
+    }
+    let mut site = Site::source();
+    check(&mut site, "none");
+    let problem = Problem {
+        kind: ProblemKind::Unreachable,
+        text: "Connection refused".into(),
+    };
+    site.t.request(NoteLinkProblem(Some(problem.clone())));
+    assert_eq!(site.report().problem, Some(problem));
+    check(&mut site, "unreachable");
+
+    let source = site.report().pairing.unwrap().role;
+    site.receive_report(1, source);
+    check(&mut site, "two_sources");
+    site.t.pass(1900);
+    check(&mut site, "two_sources");
+    site.t.pass(200);
+    check(&mut site, "unreachable");
+    site.t.request(NoteLinkProblem(None));
+    check(&mut site, "none");
+}
+
+#[test]
 fn a_reset_deletes_data_only_on_request() {
     let mut site = Site::new();
     let reset = |replace| Action::Reset {
@@ -363,5 +396,6 @@ fn reports_give_the_lag_and_fence_a_former_source() {
         site.run("SET k v\n"),
         "-READONLY This site is fenced and outdated. See 'holdfast status'.\n"
     );
+    assert_eq!(site.report().problem.unwrap().kind, ProblemKind::Gap);
     assert_eq!(site.report().lag_ms, None);
 }
