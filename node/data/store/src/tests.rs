@@ -566,3 +566,16 @@ fn spilling_yields_to_the_log_while_enough_written_values_can_be_freed() {
         );
     }
 }
+
+#[test]
+fn a_request_to_spill_all_keys_skips_none_above_the_memory_limit() {
+    // More keys than a step visits, with values that spill only on request.
+    let keys = 3 * crate::clock::budget() as u64 / 2;
+    let (mut node, _) = node();
+    (0..keys).for_each(|key| node.set_sized(key, 8));
+    node.store.spill_all();
+    node.steps(1);
+    let verdict = node.store.finish_blocking(&mut node.engine, node.now_ms);
+    assert_eq!(verdict, Some(Verdict::Progressing));
+    assert_eq!(node.engine.tier_stats().cold_keys, keys);
+}
