@@ -303,3 +303,57 @@ impl Shard {
         self.nodes.rotate_left(1);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    /// Starts a node that answers status requests on one connection with `reports`, in order.
+    fn node(reports: Vec<Report>) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        thread::spawn(move || {
+            let (mut stream, _) = listener.accept().expect("a connection");
+            for report in reports {
+                let mut request = Vec::new();
+                while !request.ends_with(b"STATUS\r\n") {
+                    let mut byte = [0];
+                    stream.read_exact(&mut byte).expect("a request");
+                    request.extend(byte);
+                }
+                let bytes = report.encode();
+                let header = format!("${}\r\n", bytes.len());
+                let reply = [header.as_bytes(), &bytes, b"\r\n"].concat();
+                stream.write_all(&reply).expect("sent");
+            }
+        });
+        address
+    }
+
+    #[test]
+    fn a_shard_finds_its_new_leader_although_the_former_one_still_answers() {
+        let [id, other] = ["1", "2"].map(|it| it.repeat(40).parse::<ShardId>().expect("an ID"));
+        let report = |shard, is_leader, applied| Report {
+            shard,
+            is_leader,
+            applied,
+            ..Report::default()
+        };
+        for stale in [report(id, false, 1), report(other, true, 1)] {
+            let former = node(vec![report(id, true, 1), stale]);
+            let successor = node(vec![report(id, true, 2), report(id, true, 3)]);
+            let mut shard = Shard {
+                id,
+                logins: vec![Target::plain(Address::parse(&former).expect("valid"))],
+                nodes: vec![former, successor.clone()],
+                leader: None,
+            };
+            for applied in 1..=3 {
+                assert_eq!(shard.report(), Ok(report(id, true, applied)));
+            }
+            assert_eq!(shard.nodes[0], successor);
+        }
+    }
+}
