@@ -5,8 +5,10 @@ mod caches;
 mod fan_out;
 
 use crate::harness::client::{encode, words};
+use crate::harness::cluster::server_program;
 use crate::harness::{Client, Cluster};
 use crate::proxy::Proxy;
+use crate::rollback::lose_writes;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::io::{self, ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -263,6 +265,46 @@ fn oversized_writes_of_an_external_primary_stop_only_the_replication() {
     for node in [a, b] {
         assert_eq!(words(&cluster.client(node).run("PING")), "PONG");
     }
+}
+
+/// No other node would supply a smaller patch, so the former primary must not wait for one.
+#[test]
+fn a_former_primary_reloads_if_the_keys_of_its_lost_writes_are_too_large_to_fetch() {
+    let mut cluster = Cluster::new();
+    let data = ["cluster-enabled no", "durability quorum"];
+    let witness = [&data[..], &["witness yes"]].concat();
+    let mut nodes = Vec::from_iter((0..3).map(|_| cluster.add_node(&data)));
+    nodes.extend((0..2).map(|_| cluster.add_program(server_program(), &witness, true)));
+    let address = |node: &_| format!("127.0.0.1:{}", cluster.port(*node));
+    let addresses = Vec::from_iter(nodes.iter().map(address)).join(" ");
+    for node in &nodes {
+        cluster.configure(*node, &format!("durable-nodes {addresses}"));
+    }
+    cluster.start_all();
+    cluster.wait_complete(5);
+    cluster.wait("all members to be ready", |it| {
+        let ready = |node: &_| it.client(*node).info("durability", "durability_ready");
+        nodes.iter().all(|it| ready(it).as_deref() == Some("1"))
+    });
+    let old = cluster.primary();
+    nodes.retain(|it| *it != old);
+    let (new, silent) = (nodes[0], nodes[1]);
+    cap(cluster.pid(old));
+    cluster.pause(silent, true);
+    cluster.client(old).ok("SET key kept");
+
+    lose_writes(&mut cluster, old, new, "redis.call('SET', 'key', 'lost')");
+    let reply = cluster.client(new).ask("SETRANGE key 59999999 x");
+    assert_eq!(reply, "60000000");
+    cluster.pause(old, false);
+    cluster.wait_log(old, "Reloading the keyspace");
+    let log = cluster.log(old);
+    let reason = log.lines().find(|it| it.contains("Reloading the keyspace"));
+    assert!(
+        reason.is_some_and(|it| it.ends_with("out of memory")),
+        "{log}"
+    );
+    cluster.wait_same_data(&[old, new]);
 }
 
 /// Copies that shared their memory would not fit when the snapshot is loaded.
