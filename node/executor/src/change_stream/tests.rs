@@ -114,6 +114,35 @@ fn a_reader_resumes_after_any_entry_with_any_budget() {
 }
 
 #[test]
+fn only_a_partly_scanned_command_needs_memory_for_its_arguments() {
+    const COUNT: usize = 50_000;
+    let table = Table::shared();
+    let users = Users::new(table, true);
+    let view = View {
+        user: users.default_user(),
+        table,
+        databases: 16,
+    };
+    let mut argv: Vec<&[u8]> = vec![b"RPUSH", b"list"];
+    argv.resize(COUNT, b"x");
+    let mut effects = Vec::new();
+    holdfast_resp::write::command(&mut effects, &argv);
+    let mut batch = batch();
+    batch.records.truncate(1);
+    batch.records[0].body = Body::Effects(effects.into());
+    let charge = Pools::default().ordinary.charge(0);
+    let mut cursor = Cursor::new(batch, charge, Start::First, true);
+    let mut needs = vec![cursor.argument_bytes()];
+    while !cursor.is_done() {
+        cursor.step(&view, PageLimit::of_entries(1), &mut 1);
+        needs.push(cursor.argument_bytes());
+    }
+    assert!(matches!(needs[..], [0, .., 0, 0]), "{needs:?}");
+    let peak = needs.into_iter().max().unwrap();
+    assert!((64 * COUNT..128 * COUNT).contains(&peak), "{peak}");
+}
+
+#[test]
 fn a_kept_cursor_skips_what_its_reader_received_from_another_node() {
     let table = Table::shared();
     let users = Users::new(table, true);

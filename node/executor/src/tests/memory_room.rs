@@ -390,6 +390,25 @@ fn monitor_leaves_out_arguments_that_do_not_fit() {
 }
 
 #[test]
+fn command_log_stops_growing_when_memory_is_short() {
+    let mut t = Test::with(false, &[("slowlog-max-len", "10000")]);
+    t.ex.core.host = Box::new(Tight(4 * MIB));
+    ask(&mut t, "CONFIG SET slowlog-log-slower-than 0");
+    // Each entry keeps 3 KiB of arguments, and the log may take a quarter of the room.
+    let command = format!("EXISTS{}", format!(" {:0128}", 0).repeat(24));
+    for _ in 0..2 {
+        let id = t.connect();
+        for _ in 0..500 {
+            t.send_bytes(id, &encode(&command));
+        }
+        let reply = ask(&mut t, "SLOWLOG LEN\nSLOWLOG RESET");
+        let len = reply.strip_suffix("\n+OK\n").unwrap();
+        let len: usize = len.trim_start_matches(':').parse().unwrap();
+        assert!((200..350).contains(&len), "{len}");
+    }
+}
+
+#[test]
 fn export_fails_if_a_key_cannot_be_copied() {
     use crate::requests::{BeginExport, StepExport};
     use holdfast_ids::{JobId, ShardId, SlotRanges};

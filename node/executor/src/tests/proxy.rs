@@ -272,6 +272,21 @@ fn a_cached_key_is_invalidated_only_if_it_may_have_changed() {
     }
 }
 
+/// The primary then reports only that any key may have changed.
+#[test]
+fn a_write_with_too_many_bytes_of_keys_invalidates_every_cached_key() {
+    let mut server = server("default");
+    let (client, writer) = (server.connect(PROXY), server.connect(0));
+    server.say(client, "HELLO 3; CLIENT TRACKING on");
+    assert_eq!(server.say(client, "EXISTS k"), ":0");
+    server.wait(600);
+    for (count, expected) in [(20, ""), (21, ">2 $10 invalidate *1 $1 k")] {
+        let sets = String::from_iter((0..count).map(|n| format!("SET {n:050000} v; ")));
+        server.say(writer, &format!("MULTI; {sets}EXEC"));
+        assert_eq!(server.output(client), expected);
+    }
+}
+
 #[test]
 fn a_subscriber_gets_exactly_the_messages_for_which_it_was_counted() {
     let mut server = server("default");

@@ -295,6 +295,17 @@ fn the_reported_capacity_can_fall_below_the_stored_values() {
 }
 
 #[test]
+fn memory_that_cannot_spill_is_estimated_from_the_average_key() {
+    let mut node = Node::new();
+    for n in 0..100 {
+        node.ok(&format!("SET {n:0100} {}", value(n)));
+    }
+    let usage = node.t.ex.partial_report().usage;
+    // Each key takes its name and 32 bytes.
+    assert_eq!(usage.unspillable_bytes, 100 * (100 + 32));
+}
+
+#[test]
 fn a_cache_evicts_only_at_the_capacity() {
     let mut node = Node::new();
     node.ok("CONFIG SET ext-storage-capacity 200000 maxmemory-policy allkeys-random");
