@@ -556,3 +556,21 @@ pub(super) fn resume_with_new_state(ex: &mut Executor) {
     ex.blocked.signal_exchanged(&mut ex.core, &[None]);
     blocking::serve_ready(ex);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slice_ends_once_its_time_is_used_up() {
+        let length_ns = 2_000_000;
+        for (portion, expected) in [
+            (Portion::Slice { length_ns }, [false, true, true]),
+            (Portion::ReplaySlice, [false, false, true]),
+            (Portion::All, [false; 3]),
+        ] {
+            let took_ns = [length_ns - 1, length_ns, 1_000_000_000];
+            assert_eq!(took_ns.map(|it| portion.ends_after(1, || it)), expected);
+        }
+    }
+}

@@ -189,3 +189,26 @@ pub(crate) fn values_of(config: &Config, users: &Users) -> Map {
     }
     values
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_founder_that_replicates_settings_publishes_its_early_changes() {
+        let key = user_key(b"app");
+        for (arrival, is_replicating, is_published) in [
+            (Arrival::Founder, true, true),
+            (Arrival::Founder, false, false),
+            (Arrival::Undecided, true, false),
+            (Arrival::Joiner, true, false),
+        ] {
+            let mut state = State::default();
+            let entry = Entry::unversioned(Some(b"on".into()));
+            state.early.put(key.clone(), entry);
+            state.settle_early_changes(arrival, is_replicating);
+            assert_eq!(state.map.get(&key).is_some(), is_published);
+            assert_eq!(state.value(&key).unwrap(), b"on");
+        }
+    }
+}

@@ -4,11 +4,12 @@ use super::cluster_forwarding::{show_owners, third_of};
 use super::durable_server::{PROXY, Server};
 use crate::connection::argv::SHARED_BYTES_MIN;
 use crate::connection::forwarded_client::EndReason;
-use crate::connection::{ConnId, Wait};
+use crate::connection::{ConnId, State, Wait};
 use crate::forwarding::end_forwarded_client;
 use crate::migration::exec::PauseId;
 use crate::migration::{pause_slots, resume_slots};
-use holdfast_ids::{SlotRanges, SlotSet};
+use holdfast_ids::{ShardId, SlotRanges, SlotSet};
+use holdfast_slot_migration::ShardSlots;
 
 /// Pipelines that leave `n` at 2 in database 0.
 const PIPELINES: [&str; 9] = [
@@ -182,6 +183,19 @@ fn a_write_waits_for_one_that_the_former_primary_may_return() {
     server.elect(2);
     server.say_at(1, "APPEND k b");
     server.stall(&[]);
+    assert_eq!(server.say_at(1, "GET k"), "$2 ab");
+}
+
+#[test]
+fn the_first_write_at_a_promoted_node_waits_for_one_that_the_former_primary_may_return() {
+    let mut server = Server::new();
+    let [earlier, later] = [(); 2].map(|()| server.connect(1));
+    server.stall(&[(1, 0)]);
+    server.say(earlier, "APPEND k a");
+    server.elect(1);
+    server.send(later, "APPEND k b\n");
+    server.stall(&[]);
+    server.wait(50);
     assert_eq!(server.say_at(1, "GET k"), "$2 ab");
 }
 
@@ -473,6 +487,21 @@ fn a_forbidden_write_claims_nothing() {
         server.say_at(1, "SET k new");
         assert_eq!(peek(&mut server, "k"), expected);
     }
+}
+
+#[test]
+fn the_writes_after_a_blocked_read_at_a_replica_claim_nothing() {
+    let mut server = Server::new();
+    let [client, later] = [(); 2].map(|()| server.connect(1));
+    server.nodes[1].t.journal().slots = Some(ShardSlots::new(ShardId([9; 20])));
+    server.say(client, "READONLY; XREAD BLOCK 0 STREAMS s $; SET k old");
+    let ex = &mut server.nodes[1].t.ex;
+    assert!(matches!(ex.core.conns[client.1].state, State::Blocked(_)));
+    ex.on_hang_up(client.1);
+    assert_eq!(server.say(later, "SET k new"), "+OK");
+    abandon(&mut server, client);
+    server.wait(50);
+    assert_eq!(peek(&mut server, "k"), "new");
 }
 
 #[test]

@@ -453,3 +453,30 @@ fn the_next_primary_has_the_same_scripts() {
         assert_eq!(server.say_at(1, &exists), "*2 :0 :1");
     }
 }
+
+#[test]
+fn an_idle_node_polls_only_while_it_waits_for_a_former_primary() {
+    let polls = |server: &Server| {
+        let ex = &server.nodes[1].t.ex;
+        ex.forwarding
+            .deadline_ms(&ex.core)
+            .is_some_and(|it| it < ex.core.now.mono_ms() + 5)
+    };
+    let mut server = Server::starting();
+    server.run();
+    assert!(!polls(&server));
+    server.elect(0);
+    server.wait(50);
+    assert!(!polls(&server));
+
+    let client = server.connect(1);
+    server.stall(&[(1, 0)]);
+    server.say(client, "SET k v");
+    server.elect(2);
+    server.wait(20);
+    assert!(polls(&server));
+    server.stall(&[]);
+    server.wait(50);
+    assert_eq!(server.output(client), "+OK");
+    assert!(!polls(&server));
+}

@@ -135,6 +135,30 @@ fn writers_that_outpace_an_export_wait_until_it_progresses_stalls_or_ends() {
 }
 
 #[test]
+fn after_the_snapshot_writers_wait_only_while_the_target_is_late() {
+    let (mut t, writer) = leader(true);
+    let (flow, slots) = (Arc::new(Flow::default()), SlotRanges::all());
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    crate::migration::begin_export(&mut t.ex, JOB, &slots, KeyForm::Chunks, out, flow.clone());
+    while !crate::migration::export_step(&mut t.ex, JOB).unwrap().done {}
+    let run = |t: &mut Test, lines| {
+        t.send(writer, lines);
+        (0..2).for_each(|_| t.pass(0));
+        t.commit_all();
+        t.read(writer)
+    };
+    for ms in [0, 0, 400] {
+        t.pass(ms);
+        assert_eq!(run(&mut t, "SET k v\n"), "+OK\n");
+    }
+    t.pass(200);
+    assert_eq!(run(&mut t, "SET k v\n"), "");
+    let streamed = flow.streamed.load(Ordering::Relaxed);
+    flow.executed.store(streamed, Ordering::Relaxed);
+    assert_eq!(run(&mut t, ""), "+OK\n");
+}
+
+#[test]
 fn only_a_shard_without_slots_receives_the_libraries_that_it_lacks() {
     let load = |name: &str, result: u8| {
         let body = format!("redis.register_function('{name}', function() return {result} end)");

@@ -131,6 +131,17 @@ fn a_superseded_edit_is_recorded_whole() {
 }
 
 #[test]
+fn a_restart_applies_only_the_parts_of_an_edit_that_no_command_has_superseded() {
+    let mut node = Node::start("--aclfile", "user ann on >old ~* +get", "");
+    let edited = "user ann on >edited ~* &* +@all";
+    std::fs::write(&node.file, edited).unwrap();
+    assert_eq!(node.change("ACL SETUSER ann resetpass >new"), "+OK\r\n");
+    let node = Node::start("--aclfile", edited, &node.feed.latest().state_text());
+    let user = node.t.ex.shared_settings.state.value(b"user ann").unwrap();
+    assert_eq!(String::from_utf8(user).unwrap(), rules(&["new"]));
+}
+
+#[test]
 fn an_upgrade_does_not_publish_a_password_file_with_comments() {
     let (file, map) = (rules(&["# prod", "A"]), rules(&["# prod", "A", "B"]));
     let saved = format!("key\n'user default' 0 0 '' '{file}'\n\n'user default' 5 0 '' '{map}'");
