@@ -118,6 +118,25 @@ fn mirrored_entries_are_not_unshipped_if_both_sites_are_promoted() {
 }
 
 #[test]
+fn a_promotion_fences_a_source_of_the_same_generation() {
+    let mut sites = Sites::paired();
+    for shard in &mut sites.0[0] {
+        let demote = shard.pairing.as_ref().unwrap().change(Action::Demote);
+        shard.apply(&demote).unwrap();
+    }
+    for site in [0, 1] {
+        sites.run(site, |_, to| plan::promote(&[], to)).unwrap();
+    }
+    let [first, second] = [0, 1].map(|site| sites.0[site][0].pairing.as_ref().unwrap());
+    assert!(first.conflicts_with(second));
+    sites.run(1, plan::promote).unwrap();
+    for (fenced, source) in sites.0[0].iter().zip(&sites.0[1]) {
+        assert!(matches!(fenced.role(), Role::Fenced { .. }), "{sites:#?}");
+        assert!(source.role().is_source());
+    }
+}
+
+#[test]
 fn an_incomplete_standby_can_only_be_removed() {
     let mut sites = Sites::unpaired();
     sites.run_for(6, 1, create(1, false)).unwrap();
