@@ -66,6 +66,22 @@ fn receipts_are_kept_until_they_are_acknowledged() {
 }
 
 #[test]
+fn the_reported_memory_follows_the_receipts_and_returns_to_zero() {
+    let (mut table, a) = (Table::default(), session(1, 1));
+    let reply = "x".repeat(1000);
+    for command in 0..10 {
+        change(&mut table, |it| {
+            it.acknowledge(a, command);
+            it.record(a, b"u", &run(command, &[&reply]));
+        });
+        let bytes = table.memory_bytes();
+        assert!((reply.len()..3 * reply.len()).contains(&bytes), "{bytes}");
+    }
+    change(&mut table, |it| it.close(a));
+    assert_eq!(table.memory_bytes(), 0);
+}
+
+#[test]
 fn a_user_gets_only_its_own_replies() {
     let (mut table, a) = (Table::default(), session(1, 1));
     change(&mut table, |it| {
