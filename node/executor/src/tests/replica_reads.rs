@@ -322,6 +322,22 @@ fn a_proxy_waits_briefly_for_a_silent_replica_and_then_asks_the_primary() {
 }
 
 #[test]
+fn an_idle_proxy_does_not_poll_its_link_to_a_replica() {
+    let mut server = Shard::new(&[]).server;
+    let primary = &mut server.nodes[PRIMARY].t.ex;
+    primary.core.shard.served.own(SlotSet::full());
+    server.add_proxy("default", true);
+    let client = server.connect(PROXY);
+    for _ in 0..2 {
+        assert_eq!(server.say(client, "EXISTS k"), ":0");
+    }
+    server.pass(100);
+    let ex = &server.nodes[PROXY].t.ex;
+    let deadline_ms = ex.forwarding.deadline_ms(&ex.core).unwrap();
+    assert!(deadline_ms >= ex.core.now.mono_ms() + 5);
+}
+
+#[test]
 fn a_watch_at_a_replica_outlasts_the_link_to_the_primary() {
     for (write, expected) in [("SET other v\n", "*1 :1"), ("SET k v\n", "*-1")] {
         let mut shard = Shard::new(&[]);
