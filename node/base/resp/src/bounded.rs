@@ -274,4 +274,19 @@ mod tests {
         reply.fail(5, b"ERR long");
         assert_eq!(buf, b"+OK\r\n-ERR long\r\n");
     }
+
+    /// Shrinking may copy the earlier replies, which is worthwhile only if it frees most of the buffer.
+    #[test]
+    fn failed_reply_frees_the_buffer_unless_earlier_replies_fill_most_of_it() {
+        for (start, is_kept) in [(MIB, false), (3 * MIB, true)] {
+            let mut buf = Vec::with_capacity(4 * MIB);
+            buf.resize(start, 0);
+            let mut reply = ReplyWriter::new(&mut buf, 4 * MIB, &Unlimited);
+            reply.bulk(&vec![0; 4 * MIB]);
+            assert!(reply.is_cut());
+            reply.fail(start, b"ERR long");
+            assert_eq!(&buf[start..], b"-ERR long\r\n");
+            assert_eq!(buf.capacity() >= 4 * MIB, is_kept, "{start}");
+        }
+    }
 }

@@ -77,6 +77,14 @@ fn a_large_sample_of_a_set_needs_room() {
 }
 
 #[test]
+fn popping_members_needs_room_for_the_key_once_per_effect() {
+    let key = "k".repeat(100_000);
+    let mut node = node_after(&[&format!("SADD {key}{}", numbered(" #", 10_000))]);
+    assert_fits(&mut node, MIB, &format!("SPOP {key} 1000"));
+    assert_needs_room(&mut node, &format!("SPOP {key} 8192"));
+}
+
+#[test]
 fn a_large_sample_of_a_vector_set_needs_room() {
     let mut node = Node::new(false, 1);
     for line in numbered("VADD v VALUES 1 1 # EF 1 M 4\n", 33_000).lines() {
