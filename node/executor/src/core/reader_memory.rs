@@ -210,6 +210,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_charge_counts_for_the_node_with_a_margin_of_a_quarter() {
+        let account = Account::default();
+        let mut charge = Pools::new(&account).ordinary.charge(4000);
+        assert_eq!((charge.bytes(), account.get()), (4000, 5000));
+        charge.set(400);
+        assert_eq!((charge.bytes(), account.get()), (400, 500));
+    }
+
+    #[test]
     fn only_a_slow_client_that_starves_others_is_stalled() {
         let account = Account::default();
         let (mut memory, id) = (ReaderMemory::new(&account), ConnId::SCRIPT);

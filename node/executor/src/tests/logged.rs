@@ -692,6 +692,41 @@ fn a_shard_without_memory_stops_before_its_primarys_next_write() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
+/// A transaction cannot be repeated, because its earlier commands have taken effect.
+#[test]
+fn a_primarys_write_that_runs_out_of_memory_is_repeated_unless_in_a_transaction() {
+    use crate::replication::{apply_stream, continue_stream};
+    let encode = |lines: &[&str]| {
+        let mut bytes = Vec::new();
+        for line in lines {
+            holdfast_resp::write::command(&mut bytes, &Vec::from_iter(line.split(' ')));
+        }
+        bytes
+    };
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let tight = || Box::new(super::memory_room::Overdrawn(0.into()));
+    let roomy = std::mem::replace(&mut t.ex.core.host, tight());
+    let write = encode(&["SETRANGE large 8000000 x"]);
+    assert_eq!(apply_stream(&mut t.ex, LINK, &write), None);
+    assert_eq!(t.ex.upstream.executed_offset(&t.ex.core), 100);
+    t.ex.core.host = roomy;
+    t.ex.upstream.on_link_down(&mut t.ex.core, LINK);
+    assert!(continue_stream(&mut t.ex, LINK, None));
+    assert!(apply_stream(&mut t.ex, LINK, &write).is_some());
+    assert!(t.ex.core.key_exists(0, b"large"));
+    assert_eq!(t.ex.upstream.unapplied(&t.ex.core), 0);
+
+    t.ex.core.host = tight();
+    let transaction = encode(&["MULTI", "INCR k", "SETRANGE other 8000000 x", "EXEC"]);
+    apply_stream(&mut t.ex, LINK, &transaction);
+    let end = 100 + (write.len() + transaction.len()) as u64;
+    assert_eq!(t.ex.upstream.executed_offset(&t.ex.core), end);
+    assert_eq!(t.ex.upstream.unapplied(&t.ex.core), 1);
+}
+
 /// A standalone shard logs its primary's `FLUSHSLOT` as deletions of keys, because the other
 /// members can apply only per-key commands.
 #[test]

@@ -122,6 +122,20 @@ fn silent_senders_do_not_keep_their_reservations() {
 }
 
 #[test]
+fn each_large_command_of_a_pipeline_needs_its_own_admission() {
+    let (mut t, set) = (small_node(), large_set());
+    let (head, tail) = set.split_at(set.len() - 100);
+    let sender = crowd(&mut t, 1, head)[0].0;
+    let queued = crowd(&mut t, 70, &set[..100])[69].0;
+    assert!(t.ex.wants_bytes(sender) && !t.ex.wants_bytes(queued));
+    t.send_bytes(sender, &[tail, &set[..100]].concat());
+    t.commit_all();
+    turn(&mut t, 1);
+    assert_eq!(t.read(sender), "+OK\n");
+    assert!(!t.ex.wants_bytes(sender) && !t.ex.wants_bytes(queued));
+}
+
+#[test]
 fn slow_senders_cost_other_clients_no_command() {
     let (mut t, set) = (Test::with(true, &[("maxmemory", "100mb")]), large_set());
     let slow = crowd(&mut t, 64, &set[..100]);
