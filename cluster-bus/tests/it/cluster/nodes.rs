@@ -155,6 +155,21 @@ fn a_dead_primary_fails_by_majority_and_comes_back() {
     world.agreed(16383, 4);
 }
 
+/// The node has more reports than it needs by the time that its own timeout expires.
+#[test]
+fn a_node_that_missed_the_broadcast_confirms_a_failure_from_gossip() {
+    let mut world = World::settled(5, config);
+    world.kill(0);
+    world.kill(4);
+    world.run(6000);
+    assert!(world.buses[1].node(&name(4)).unwrap().failed);
+    world.restart(0);
+    world.run(1000);
+    assert!(!world.buses[0].node(&name(4)).unwrap().failed);
+    world.run(5000);
+    assert!(world.buses[0].node(&name(4)).unwrap().failed);
+}
+
 #[test]
 fn one_suspicion_is_no_failure_and_a_minority_is_down() {
     let mut world = World::settled(5, config);

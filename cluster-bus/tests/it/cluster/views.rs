@@ -1,6 +1,6 @@
 //! Tests for what the bus reports to its driver: links, view versions and other shards.
 
-use super::three_shards;
+use super::{three_shards, two_quorum_shards};
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{Action, Bus, LinkView, NodesConf, Now};
 
@@ -47,6 +47,16 @@ fn view_version_rises_only_when_the_view_changes() {
         world.settle();
         assert!(world.buses[0].view_version() > before);
     }
+}
+
+#[test]
+fn pings_from_a_known_leader_do_not_change_the_view() {
+    let mut world = two_quorum_shards();
+    assert!(world.buses[1].has_heard_leader());
+    let versions = |world: &World| Vec::from_iter(world.buses.iter().map(Bus::view_version));
+    let before = versions(&world);
+    world.run(4000);
+    assert_eq!(versions(&world), before);
 }
 
 /// A failed node that is known only from gossip may own slots that appear unassigned. It has no
