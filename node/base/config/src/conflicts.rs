@@ -199,6 +199,25 @@ mod tests {
     }
 
     #[test]
+    fn a_protected_bus_port_requires_tls_cluster() {
+        for (is_cluster, is_tls, is_valid) in [
+            ("yes", "no", false),
+            ("yes", "yes", true),
+            ("no", "no", true),
+        ] {
+            let mut c = Config::default();
+            for (name, value) in [
+                ("cluster-bus-port-protected-mode", "yes"),
+                ("cluster-enabled", is_cluster),
+                ("tls-cluster", is_tls),
+            ] {
+                c.force(name, value).expect("set");
+            }
+            assert_eq!(c.check().is_ok(), is_valid, "{is_cluster} {is_tls}");
+        }
+    }
+
+    #[test]
     fn directives_unused_under_quorum_warn() {
         let warnings = |args: &[&str]| {
             let c = Config::from_args(args).expect("a configuration");

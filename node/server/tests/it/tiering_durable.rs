@@ -198,6 +198,26 @@ fn a_key_without_a_good_copy_fails_until_it_is_overwritten_or_deleted() {
     cluster.wait_same_data(&[primary, replica]);
 }
 
+/// Each member that cannot supply a value delays the repair by seconds.
+#[test]
+fn a_repair_asks_only_the_other_data_node() {
+    let (mut cluster, primary, replica) = server();
+    cluster.kill(replica);
+    damage(&cluster, primary, "a");
+    let mut client = cluster.client(primary);
+    client.ok("CONFIG SET loglevel debug");
+    let mut asked = Vec::new();
+    // The second failure follows a complete round over all suppliers.
+    cluster.wait("two failed requests", |it| {
+        client.run("GET a");
+        let log = it.log(primary);
+        let failures = log.split("cannot repair values from ").skip(1);
+        asked = Vec::from_iter(failures.filter_map(|it| Some(it.split_once(':')?.0.to_owned())));
+        asked.len() >= 2
+    });
+    assert_eq!(asked[0], asked[1]);
+}
+
 #[test]
 fn a_backup_outlasts_more_damaged_segments_than_it_has_attempts() {
     let (mut cluster, primary, _) = server();

@@ -90,6 +90,16 @@ fn the_census_says_why_values_stay() {
 }
 
 #[test]
+fn a_value_spills_only_if_its_key_has_at_most_64_kib() {
+    for (len, spills) in [(64 << 10, true), ((64 << 10) + 1, false)] {
+        let key = "k".repeat(len);
+        let mut node = node_with(&[&format!("SET {key} value")]);
+        spill(&mut node.engine);
+        assert_eq!(node.engine.cold_key(0, key.as_bytes()).is_some(), spills);
+    }
+}
+
+#[test]
 fn results_apply_only_to_their_own_location() {
     let mut node = node_with(&["SET k old"]);
     spill(&mut node.engine);
