@@ -1,8 +1,10 @@
 //! Exports of an engine with cold and resident values of each encoding.
 
+use super::backlog::{Backlog, Reference};
 use super::{Flattener, KeyFile, Options, Source};
 use crate::{Store, Verdict, attachment_of};
-use holdfast_engine::tier::SegmentInfo;
+use bytes::Bytes;
+use holdfast_engine::tier::{Handle, SegmentInfo};
 use holdfast_engine::{
     ApplyState, Engine, EngineConfig, Eviction, SlotFilter, SnapshotProgress, SnapshotSink,
 };
@@ -208,4 +210,45 @@ fn there_is_output_while_references_collect() {
         Ok(())
     });
     assert!(written.is_ok() && len > 0);
+}
+
+/// A segment whose reads fail if they include one byte.
+struct BadByte(Handle, u32, io::ErrorKind);
+
+impl Source for BadByte {
+    fn read(&self, offset: u32, len: usize) -> io::Result<Bytes> {
+        let BadByte(segment, at, kind) = self;
+        match (offset..offset + len as u32).contains(at) {
+            true => Err((*kind).into()),
+            false => Source::read(segment, offset, len),
+        }
+    }
+}
+
+#[test]
+fn a_failed_read_is_retried_for_each_record_unless_it_has_timed_out() {
+    let (engine, _) = tiered("noeviction");
+    let keys = ["s0", "l0", "H0"];
+    let records = keys.map(|it| engine.cold_key(0, it.as_bytes()).unwrap().cold);
+    let bad = &records[0];
+    for (kind, lost) in [(io::ErrorKind::Other, 1), (io::ErrorKind::TimedOut, 3)] {
+        let source: Arc<dyn Source> = Arc::new(BadByte(bad.segment.clone(), bad.offset, kind));
+        let mut backlog = Backlog::new(0);
+        for (key, record) in keys.iter().zip(&records) {
+            let reference = Reference {
+                key: key.as_bytes().into(),
+                offset: record.offset,
+                len: record.len,
+                db: 0,
+                expire_at_ms: None,
+                access: None,
+            };
+            backlog.push(record.segment.id(), || source.clone(), reference);
+        }
+        let span = backlog.take_span(true).unwrap();
+        assert!(backlog.take_span(true).is_none(), "one read covers all");
+        let unreadable = span.write(&mut RdbWriter::fragment(RdbVersion::V80, false));
+        assert_eq!(unreadable.len(), lost, "{kind}");
+        assert!(unreadable.iter().any(|it| it.to_string().contains("s0")));
+    }
 }
