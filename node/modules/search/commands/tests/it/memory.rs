@@ -113,6 +113,27 @@ fn a_large_document_waits_for_room_or_for_its_deletion() {
     }
 }
 
+/// The memory that a filter or a path needs is unknown until an attempt succeeds.
+#[test]
+fn a_document_of_unknown_need_is_not_retried_without_more_room() {
+    let hash = format!("HSET d a {}", words(60_000));
+    let json = format!("JSON.SET d $ [{}1]", "1,".repeat(100_000));
+    for (definition, write) in [
+        ("FILTER split(@a) SCHEMA a TAG NOINDEX", &hash),
+        ("ON JSON SCHEMA $[*] AS a NUMERIC", &json),
+    ] {
+        let mut node = with_index(definition);
+        settle(&mut node, PLENTY);
+        node.run(write);
+        (0..3).for_each(|_| settle(&mut node, 2));
+        assert_paused(&mut node);
+        let info = node.run("FT.INFO i");
+        assert!(info.contains("hash_indexing_failures 1 "), "{info}");
+        settle(&mut node, PLENTY);
+        assert_eq!(node.run(COUNT), "[1]", "{definition}");
+    }
+}
+
 #[test]
 fn a_long_text_of_few_words_fits_and_is_removed_without_room() {
     let mut node = with_index("SCHEMA a TEXT");
