@@ -58,6 +58,15 @@ async fn start(config: GroupConfig, disk: MemDisk, server: &RaftServer) -> (Grou
     (started.expect("it starts"), core.expect("it takes part"))
 }
 
+impl Core {
+    /// Starts a group that reaches no other node, for the tests of other modules.
+    pub(crate) async fn start_isolated(config: GroupConfig) -> (RaftServer, Group, Arc<Core>) {
+        let server = RaftServer::new(Arc::new(Nowhere));
+        let (group, core) = start(config, MemDisk::new(), &server).await;
+        (server, group, core)
+    }
+}
+
 /// A stopped group must be dropped completely, because deleted files occupy disk space for as long
 /// as they are open.
 #[tokio::test]

@@ -195,3 +195,24 @@ pub(super) async fn pause(core: &Core) -> bool {
     tokio::time::sleep(POLL).await;
     !core.stopping.load(Ordering::Relaxed)
 }
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use holdfast_ids::{MemberId, NodeId, ShardId};
+
+    use super::*;
+    use crate::types::GroupConfig;
+
+    #[tokio::test]
+    async fn the_deadline_allows_for_writing_the_snapshot_to_a_slow_disk() {
+        let (shard, name, me) = (ShardId([1; 20]), NodeId([2; 20]), MemberId([3; 20]));
+        let mut config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
+        config.segment_bytes = 2 * SLOW_BYTES_PER_SECOND;
+        let (server, group, core) = Core::start_isolated(config).await;
+        let wait = WAIT_BASE + Duration::from_secs(2 * MARGIN_SEGMENTS);
+        let (before, end, after) = (Instant::now(), deadline(&core), Instant::now());
+        assert!((before + wait..=after + wait).contains(&end));
+        group.stop().await;
+        server.stop().await;
+    }
+}

@@ -212,3 +212,46 @@ async fn unanswered_membership_check_is_not_a_removal() {
     group.stop().await;
     server.stop().await;
 }
+
+/// Being listed in a newer membership does not prove that this node is not a stale copy.
+#[tokio::test]
+async fn a_reported_membership_permits_votes_only_after_its_majority_has_accepted_the_node() {
+    let [me, gone, first, second] = [2, 3, 4, 5].map(|n| MemberId([n; 20]));
+    let nodes =
+        |ids: &[MemberId]| BTreeMap::from_iter(ids.iter().map(|id| (*id, Member::default())));
+    // A demoted member does not count itself.
+    for (voters, needed) in [
+        (&[me, first, second][..], &[first][..]),
+        (&[first, second], &[first, second]),
+    ] {
+        let server = RaftServer::new(Arc::new(Nowhere));
+        let (shard, name) = (ShardId([1; 20]), NodeId([2; 20]));
+        let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
+        let (group, core) = start(config, MemDisk::new(), &server).await;
+        let begun = core.raft.initialize(nodes(&[me, gone])).await;
+        begun.expect("an empty log");
+        let has_entry = async {
+            while core.membership().get_node(&gone).is_none() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let has_entry = tokio::time::timeout(Duration::from_secs(10), has_entry).await;
+        has_entry.expect("it knows the members");
+
+        let voters = voters.iter().copied().collect();
+        let newer = Membership::new(vec![voters], nodes(&[me, first, second]));
+        core.on_membership(Some(log_id(9, first, 9)), newer.expect("all have nodes"));
+        for member in needed {
+            assert!(!core.is_introduced() && core.may_vote(true).is_err());
+            core.note_met(*member);
+        }
+        assert!(core.is_introduced());
+
+        // The majority of a membership without this node does not count.
+        let without = Membership::new(vec![[first].into()], nodes(&[first]));
+        core.on_membership(Some(log_id(9, first, 10)), without.expect("all have nodes"));
+        assert!(!core.is_introduced() && core.may_vote(true).is_err());
+        group.stop().await;
+        server.stop().await;
+    }
+}
