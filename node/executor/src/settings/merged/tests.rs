@@ -280,6 +280,24 @@ fn after(map: &Map, writer: u64, commands: &str) -> Map {
 }
 
 #[test]
+fn conversion_keeps_the_values_that_are_in_effect() {
+    let base = after(&Map::default(), 0, "on >a >b >c +get");
+    let mut old = merged(&after(&base, 1, "<a"), &after(&base, 2, "<b"));
+    run(&mut old, "gone", "on >a", 1, 1);
+    run(&mut old, "gone", "delete", 1, 2);
+    old.put(b"timeout".into(), Entry::unversioned(Some(b"5".into())));
+    // The entry that wins still has the password that the other node has revoked.
+    assert_ne!(old.value(KEY).cloned(), old.effective(KEY));
+
+    let (new, revision) = super::convert(&old);
+    assert_eq!(text(new.value(KEY).cloned()), "on #c +get");
+    assert_eq!(new.get(b"user gone").unwrap().value, None);
+    assert_eq!(text(new.value(b"timeout").cloned()), "5");
+    assert!(old.0.iter().all(|(_, it)| it.version <= revision));
+    assert!(!super::is_missed(&old, &new));
+}
+
+#[test]
 fn forgetting_neither_undoes_nor_repeats_a_revocation() {
     // The common changes, those of each side, and the result.
     for row in [
