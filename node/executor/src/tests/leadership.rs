@@ -9,6 +9,7 @@ use crate::journal::quorum::{GroupCell, QuorumJournal};
 use holdfast_ids::ShardId;
 use holdfast_raft_log::{Leadership, LeadershipId};
 use holdfast_rdb::DumpCodec;
+use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::ShardSlots;
 
@@ -179,5 +180,23 @@ fn untrusted_data_is_never_served() {
             refusal.is_empty(),
             "{refusal}"
         );
+    }
+}
+
+/// Members of release 1.0 would misread a tag, and a server's keys never move to another shard.
+#[test]
+fn scan_cursors_are_tagged_only_in_a_cluster_whose_upgrade_is_finalized() {
+    for (is_cluster, level, is_tagged) in [
+        ("yes", Level::NEWEST, true),
+        ("yes", Level::FINALIZED, false),
+        ("no", Level::NEWEST, false),
+    ] {
+        let directives = [("durability", "quorum"), ("cluster-enabled", is_cluster)];
+        let mut t = Test::with(false, &directives);
+        let replica = Replica::new(ME, ShardSlots::new(ShardId([9; 20]))).at_level(level);
+        t.ex.set_journal(QuorumJournal::new(replica, GroupCell::default()).into());
+        t.ex.core.update_cursor_tag();
+        let tag = t.ex.core.engine.config().cursor_tag;
+        assert_eq!(tag.is_some(), is_tagged, "{is_cluster} {level:?}");
     }
 }

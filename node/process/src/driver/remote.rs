@@ -569,3 +569,90 @@ impl Remotes {
         })
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use holdfast_executor::commands::Table;
+    use holdfast_executor::config::Config;
+    use holdfast_executor::executor::{Host, Now};
+    use holdfast_executor::mailbox::ControlOut;
+    use holdfast_queue::WakeFlag;
+    use holdfast_rdb::DumpCodec;
+    use holdfast_resp::Limits;
+    use mio::{Poll, Token, Waker};
+    use std::time::Duration;
+
+    struct NoHost;
+
+    impl Host for NoHost {
+        fn sleep(&self, _: Duration) {}
+
+        fn memory(&self) -> (u64, u64) {
+            (0, 0)
+        }
+
+        fn cpu_seconds(&self) -> (f64, f64) {
+            (0.0, 0.0)
+        }
+
+        fn seed(&self) -> u64 {
+            7
+        }
+    }
+
+    pub(in crate::driver) fn executor(config: Config) -> Executor {
+        let now = Now {
+            unix_us: 0,
+            mono_us: 0,
+        };
+        let (codec, control) = (Box::new(DumpCodec::default()), ControlOut::default());
+        Executor::new(config, codec, control, Box::new(NoHost), now).unwrap()
+    }
+
+    /// Returns one I/O thread that does not run, and has delivered `count` empty batches.
+    fn with_batches(count: usize) -> Remotes {
+        let me = Arc::new(Sleeper {
+            wake_flag: WakeFlag::default(),
+            waker: Arc::new(Waker::new(Poll::new().unwrap().registry(), Token(0)).unwrap()),
+        });
+        let framing = Framing {
+            table: Table::shared(),
+            limits: Limits::default(),
+            query_bytes_max: 1 << 20,
+        };
+        let (mut to_executor, from) = ring(QUEUE_CAPACITY);
+        let (to, from_executor) = ring(QUEUE_CAPACITY);
+        for index in 0..count as u32 {
+            let message = FromIo::Requests(ConnId { index, serial: 0 }, Box::default());
+            assert!(to_executor.push(message).is_ok());
+        }
+        let (_, seen) = IoThread::new(framing, me.clone(), to_executor, from_executor).unwrap();
+        let mut remotes = Remotes::new(me, HangUps::new().unwrap());
+        remotes.threads.push(Thread {
+            to,
+            from,
+            seen,
+            unsent: VecDeque::new(),
+            quiet: 0,
+            handle: None,
+        });
+        remotes
+    }
+
+    #[test]
+    fn no_batches_are_taken_while_some_are_left_over_except_to_catch_up() {
+        let (mut remotes, mut ex) = (with_batches(4 * TURN_BATCHES), executor(Config::default()));
+        let receive = |remotes: &mut Remotes, ex: &mut Executor, is_catching_up| {
+            remotes.receive(ex, &mut Vec::new(), is_catching_up);
+            remotes.arrived.len()
+        };
+        assert_eq!(receive(&mut remotes, &mut ex, false), TURN_BATCHES);
+        assert!(!remotes.execute(&mut ex, || true));
+        let left = TURN_BATCHES - READS_MAX;
+        assert_eq!(receive(&mut remotes, &mut ex, false), left);
+        assert!(remotes.execute(&mut ex, || false));
+        assert_eq!(receive(&mut remotes, &mut ex, false), TURN_BATCHES);
+        assert_eq!(receive(&mut remotes, &mut ex, true), 3 * TURN_BATCHES);
+    }
+}

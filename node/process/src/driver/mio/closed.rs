@@ -93,3 +93,50 @@ impl MioDriver {
         has_more
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::Clock;
+    use crate::driver::mio::prepare;
+    use crate::driver::remote::tests::executor;
+    use holdfast_executor::config::Config;
+    use holdfast_executor::executor::AcceptInfo;
+    use holdfast_net::tls::Tls;
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn a_closed_connection_is_not_read_while_blocked_clients_are_being_served() {
+        const WAITING: usize = 300;
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mut config) = (dir.path().join("socket"), Config::default());
+        config.force("port", "0").unwrap();
+        config.force("io-threads", "1").unwrap();
+        config.force("unixsocket", path.to_str().unwrap()).unwrap();
+        let (_handle, parts, _ends) = prepare().unwrap();
+        let driver = MioDriver::new(parts, executor(config), Clock::default(), Tls::default());
+        let mut driver = driver.unwrap();
+        let mut client = UnixStream::connect(path).unwrap();
+        client.write_all(b"SET late v\r\n").unwrap();
+        drop(client);
+        driver.accept();
+        let conn = driver.sockets.iter().flatten().next().unwrap().conn;
+
+        let push = format!("RPUSH k{}\r\n", " x".repeat(WAITING));
+        for command in std::iter::repeat_n("BLPOP k 0\r\n", WAITING).chain([&*push]) {
+            let id = driver.executor.on_accept(AcceptInfo::default()).unwrap();
+            driver.executor.on_bytes(id, command.as_bytes());
+        }
+        assert!(!driver.executor.takes_input());
+        let fd = driver.executor.core.conns[conn].info.fd;
+        assert!(!driver.read_closed(conn) && unread_bytes(fd) > 0);
+
+        (0..WAITING).for_each(|_| driver.executor.end_turn());
+        // An earlier connection with the same index does not stand for this one.
+        let serial = conn.serial.wrapping_sub(1);
+        assert!(!driver.read_closed(ConnId { serial, ..conn }) && unread_bytes(fd) > 0);
+        assert!(driver.read_closed(conn));
+        assert_eq!(driver.executor.core.engine.dbsize(0), 1);
+    }
+}
