@@ -742,6 +742,28 @@ fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
+#[test]
+fn the_flush_of_a_slot_is_acknowledged_and_visible_only_once_it_is_committed() {
+    let mut t = Test::new(true);
+    t.ex.core.settings.mode = NodeMode::Cluster;
+    t.ex.core.shard.routing = Some(table(1));
+    t.ex.core.shard.served.own(SlotSet::full());
+    let (writer, reader) = (t.connect(), t.connect());
+    t.send(writer, "SET x v\n");
+    t.commit_all();
+    assert_eq!(t.read(writer), "+OK\n");
+    t.send(writer, "CLUSTER FLUSHSLOT 16287\n");
+    t.send(reader, "GET x\n");
+    assert_eq!(t.read(writer) + &t.read(reader), "");
+    // Unlike a read, a committed write needs no lease.
+    t.lease.store(false, Ordering::Relaxed);
+    t.commit_all();
+    assert_eq!(t.read(writer), "+OK\n");
+    t.lease.store(true, Ordering::Relaxed);
+    t.pass(1);
+    assert_eq!(t.read(reader), "$-1\n");
+}
+
 /// Returns a table in which node 1 owns all slots, and the slot of key `x` is migrating to node 2.
 fn table_with_an_open_slot() -> Arc<Routing> {
     let mut routing = table(1);

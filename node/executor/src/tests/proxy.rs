@@ -4,6 +4,7 @@
 
 use super::cluster_forwarding::{SLOT_OF_K, show_owners, third_of};
 use super::durable_server::{PROXY, Server, endpoints, name};
+use crate::connection::forwarded_client::WINDOW_BYTES;
 use crate::forwarding::proxy::KnownNode;
 use crate::forwarding::proxy::turn::on_feed_message;
 use crate::forwarding::proxy::wire::Type;
@@ -147,6 +148,30 @@ fn a_reply_that_waits_for_confirmation_is_charged_with_its_size() {
     assert_eq!(cluster.output(client), "");
     let bytes = cluster.nodes[PROXY].t.ex.core.conns[client.1].buffer_bytes();
     assert!((LEN..5 * LEN).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn the_incomplete_reply_of_one_shard_is_charged_with_its_size() {
+    let mut cluster = cluster();
+    for n in 0..2 * WINDOW_BYTES / 50_000 {
+        let set = format!("SET {{b}}{n:050000} v");
+        assert_eq!(cluster.say_at(0, &set), "+OK");
+    }
+    let client = cluster.connect(PROXY);
+    cluster.stall(&[(0, PROXY)]);
+    assert_eq!(cluster.say(client, "KEYS *"), "");
+    // The node sends at most one window in each round trip.
+    let round_trip = |_| {
+        cluster.stall(&[(0, PROXY)]);
+        cluster.stall(&[(PROXY, 0)]);
+        assert_eq!(cluster.output(client), "");
+        cluster.nodes[PROXY].t.ex.core.conns[client.1].buffer_bytes()
+    };
+    let bytes = (0..10).map(round_trip).find(|it| *it > 50_000).unwrap();
+    assert!(
+        (WINDOW_BYTES / 2..5 * WINDOW_BYTES).contains(&bytes),
+        "{bytes}"
+    );
 }
 
 #[test]
