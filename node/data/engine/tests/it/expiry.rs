@@ -98,6 +98,19 @@ fn an_expired_key_is_gone_and_its_deletion_an_effect() {
 }
 
 #[test]
+fn a_scan_deletes_about_a_megabyte_of_expired_keys() {
+    let mut node = Node::new(false, 1);
+    for n in 0..1500 {
+        node.run(&format!("SET {n:01000} v PX 100"));
+    }
+    node.now_ms += 200;
+    node.script("SCAN 0 COUNT 10000 => [\"0\" []]");
+    let left: usize = node.run("DBSIZE").parse().expect("a number");
+    assert!((400..600).contains(&left), "{left}");
+    node.script("SCAN 0 COUNT 10000 => [\"0\" []]\nDBSIZE => 0");
+}
+
+#[test]
 fn a_replica_hides_expired_keys_and_keeps_them() {
     let mut node = Node::new(false, 1);
     node.run("SET k v PX 100");
