@@ -85,6 +85,15 @@ fn popping_members_needs_room_for_the_key_once_per_effect() {
 }
 
 #[test]
+fn a_spelling_check_with_a_moderate_dictionary_needs_little_room() {
+    let mut node = node_after(&[
+        "FT.CREATE i SCHEMA f TEXT",
+        &format!("FT.DICTADD d{}", numbered(" word#", 1000)),
+    ]);
+    assert_fits(&mut node, MIB, "FT.SPELLCHECK i word TERMS INCLUDE d");
+}
+
+#[test]
 fn a_large_sample_of_a_vector_set_needs_room() {
     let mut node = Node::new(false, 1);
     for line in numbered("VADD v VALUES 1 1 # EF 1 M 4\n", 33_000).lines() {
