@@ -144,3 +144,22 @@ fn the_old_nodes_of_a_migrated_shard_are_a_shard_only_while_they_own_slots() {
         assert_eq!(shards[0].member("c2").is_some(), owner == "c1");
     }
 }
+
+#[test]
+fn a_ready_node_has_the_state_that_its_primary_reports() {
+    use crate::Condition::{Behind, Diverged, Down};
+    for (seen, expected) in [
+        (Down, State::Isolated),
+        (Behind, State::Unready(Behind.into())),
+        // Only the node itself reports that its data differs.
+        (Diverged, State::Up),
+    ] {
+        let mut cluster = World::cluster(&["a1 b1 w1"]).observe();
+        let members = &mut cluster.shards[0].log.members;
+        let member = members.iter_mut().find(|it| it.id == "b1").unwrap();
+        member.condition = seen.into();
+        let nodes = Status::of(&cluster).nodes;
+        let node = nodes.iter().find(|it| it.id == "b1").unwrap();
+        assert_eq!(node.state, expected);
+    }
+}
