@@ -261,4 +261,15 @@ mod tests {
         let error = end.expect_err("the connection was reset");
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
+
+    /// The caller awaits one more reply if a login was written.
+    #[test]
+    fn a_login_is_written_only_with_a_password() {
+        let (mut credentials, mut out) = (Credentials::default(), Vec::new());
+        assert!(!credentials.write(&mut out));
+        assert_eq!(out, b"");
+        credentials.password = Some("pw".into());
+        assert!(credentials.write(&mut out));
+        assert_eq!(out, b"*2\r\n$4\r\nAUTH\r\n$2\r\npw\r\n");
+    }
 }

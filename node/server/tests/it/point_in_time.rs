@@ -134,6 +134,7 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
     );
     let output = succeeds(&cluster, undo_commands(&found));
     assert!(output.contains("Keys restored: 33 "), "{output}");
+    assert!(!output.contains("other shards were flushed"), "{output}");
     assert_eq!(router.run("GETDEL newer").as_bytes(), Some(&b"1"[..]));
     assert_eq!(nodes.map(|node| digest(&cluster, node)), digests[..]);
 
@@ -147,6 +148,12 @@ fn the_printed_commands_undo_a_flush_of_three_shards_without_an_archive() {
         output.contains("all.rdb: 33") && output.contains("include later writes"),
         "{output}"
     );
+
+    let [_, position] = first_hit(&found);
+    let partial = format!("holdfast restore undo-* --output one.rdb --undo-flush {position}");
+    let output = succeeds(&cluster, &partial);
+    let (_, others) = (output.split_once("other shards were flushed")).expect(&output);
+    assert_eq!(others.matches("    --undo-flush ").count(), 2, "{output}");
 
     // With one position, the other shards are cut at its time. The target has another layout.
     let plain = cluster.add_node(&PLAIN);

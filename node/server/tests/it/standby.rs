@@ -6,6 +6,7 @@ use crate::harness::{Client, Cluster, Load};
 use crate::maintenance::Balancer;
 use crate::proxy::{Proxy, check};
 use crate::proxy_logins::set_user;
+use crate::tiering_durable::bulky;
 use crate::tools;
 use holdfast_feed::{Batch, Start};
 use holdfast_ids::SlotRanges;
@@ -300,6 +301,19 @@ fn the_log_of_a_standby_begins_after_its_copy() {
         read_log(site, Start::First).is_ok_and(|it| it.records.len() == 1)
             && primary(site).ask("DBSIZE") == "2"
     });
+}
+
+#[test]
+fn a_standby_copies_a_snapshot_of_many_pieces() {
+    let ((mut east, from), (mut west, to)) = (lone_server(), lone_server());
+    // About 10 MB that compress poorly.
+    let mut source = primary(&mut east);
+    (0..160).for_each(|n| source.ok(&format!("SET {n} {}", bulky(n))));
+    succeed(&format!("create --from {from} --to {to}"));
+    let mut copy = primary(&mut west);
+    for n in 0..160 {
+        assert!(copy.ask(&format!("GET {n}")) == bulky(n), "{n}");
+    }
 }
 
 #[test]
