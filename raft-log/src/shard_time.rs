@@ -409,4 +409,14 @@ mod tests {
         clocks.decide(NOW + HOUR, &VOTERS);
         assert_eq!(errors(&clocks, HOUR), (0, 0));
     }
+
+    /// Greetings are less frequent only while the clocks agree.
+    #[test]
+    fn clocks_agree_only_while_every_reading_is_close() {
+        for (error, agree) in [(0, true), (AGREEMENT_MS, true), (-AGREEMENT_MS - 1, false)] {
+            let mut clocks = Clocks::default();
+            compare(&mut clocks, 0, &[(0, None), (error, None)]);
+            assert_eq!(clocks.all_agree(NOW), agree, "{error}");
+        }
+    }
 }

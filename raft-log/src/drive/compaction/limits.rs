@@ -290,6 +290,55 @@ mod tests {
         }
     }
 
+    #[cfg(not(madsim))]
+    #[tokio::test]
+    async fn spare_space_excludes_attachments_growth_and_the_share_of_other_files() {
+        use crate::disk::OpenMode;
+        use crate::raft::SnapshotMeta;
+        use crate::types::{GroupConfig, Role};
+        use holdfast_ids::{MemberId, NodeId, ShardId};
+
+        let (shard, name, me) = (ShardId([1; 20]), NodeId([2; 20]), MemberId([3; 20]));
+        let mut config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
+        config.log_bytes_max = 1000;
+        let (server, group, core) = Core::start_isolated(config).await;
+        for (attachments_bytes, resident, spare) in
+            [(0, 0, 500), (5000, 0, 500), (0, 200, 300), (5000, 200, 300)]
+        {
+            core.snapshots.attachments().set_resident_bytes(resident);
+            let space = Space {
+                attachments_bytes,
+                used_bytes: attachments_bytes,
+                free_bytes: SLOW_MEMBER * 1000 + 1000,
+                ..Space::default()
+            };
+            let limits = space.limits(&core, None);
+            assert_eq!(limits.spare_wait, spare, "{attachments_bytes} {resident}");
+        }
+
+        // Other files as large as the snapshot leave this node half of the disk.
+        let snapshots = &core.snapshots;
+        snapshots.attachments().set_resident_bytes(0);
+        let path = snapshots.new_path();
+        let file = snapshots.disk().open(&path, OpenMode::CreateNew).await;
+        file.unwrap()
+            .write_at(0, vec![0; 800].into())
+            .await
+            .unwrap();
+        let stored = snapshots.complete(SnapshotMeta::default(), path, 0, Default::default());
+        let stored = stored.await.unwrap();
+        let space = Space {
+            snapshots_bytes: 800,
+            used_bytes: 1600,
+            free_bytes: 16_000 - 1600,
+            ..Space::default()
+        };
+        let spare = (8000 - 2 * 800 - SLOW_MEMBER * 1000) / 2;
+        assert_eq!(space.limits(&core, Some(&stored)).extension, spare);
+        group.stop().await;
+        server.stop().await;
+    }
+
     #[test]
     fn attachments_extend_retention_but_hardly_the_interval() {
         let ample = Limits::new(1, 80, 8000, 90_000);
