@@ -115,6 +115,7 @@ fn one_changed_element_is_found_in_short_ranges() {
             "JSON.SET k $.a[1400].name 1",
         ),
         ("BF.RESERVE k 0.001 100000", "BF.ADD k #", "BF.ADD k v"),
+        ("", "TS.ADD k # 1", "TS.ADD k 700 2 ON_DUPLICATE LAST"),
         ("", "FT.SUGADD k s# 1", "FT.SUGADD k s700 2"),
         ("", "VADD k VALUES 2 1 # e# EF 1", "VSETATTR k e700 {}"),
     ] {
