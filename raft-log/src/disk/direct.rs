@@ -203,7 +203,11 @@ pub(super) fn read_blocking(extent: Extent, timeout: Duration) -> io::Result<Byt
     let file = extent.file.clone();
     let (done, result) = mpsc::sync_channel(1);
     // In this pool, the read does not queue behind the asynchronous ones.
-    POOL.run(Box::new(move || drop(done.send(read(extent)))))?;
+    POOL.run(Box::new(move || {
+        let bytes = read(extent);
+        POOL.release_thread();
+        drop(done.send(bytes));
+    }))?;
     let timed_out = |_| at(file.path(), Err(io::ErrorKind::TimedOut.into()));
     result.recv_timeout(timeout).unwrap_or_else(timed_out)
 }

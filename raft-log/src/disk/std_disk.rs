@@ -82,7 +82,7 @@ where
             return f();
         }
         let (done, result) = tokio::sync::oneshot::channel();
-        pool.run(Box::new(move || drop(done.send(f()))))?;
+        pool.run(Box::new(move || pool.finish(done, f())))?;
         result.await.map_err(io::Error::other)?
     })
 }
@@ -335,7 +335,7 @@ impl Disk for StdDisk {
     fn offload(&self, work: DiskFuture<'static, ()>) -> DiskFuture<'static, ()> {
         Box::pin(async move {
             let (done, result) = tokio::sync::oneshot::channel();
-            POOL.spawn(Box::pin(async move { drop(done.send(work.await)) }))?;
+            POOL.spawn(Box::pin(async move { POOL.finish(done, work.await) }))?;
             result.await.map_err(io::Error::other)?
         })
     }

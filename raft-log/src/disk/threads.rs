@@ -15,6 +15,8 @@ use std::task::{Context, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use tokio::sync::oneshot;
+
 use crate::rt::lock;
 
 /// The pool of this process. The limit is for a hung disk, on which abandoned operations pile up.
@@ -97,6 +99,22 @@ impl Pool {
         let phase = Mutex::new(Phase::Running);
         let task = Arc::new(Task { pool: self, phase });
         self.run(Box::new(|| task.poll(future)))
+    }
+
+    /// Offers the calling thread for the next job. The current job must not block afterwards.
+    ///
+    /// A job calls this before it wakes its owner, which may run first. Each step of a sequence
+    /// would otherwise start another thread on a busy machine.
+    pub fn release_thread(&self) {
+        lock(&self.state).idle.push(thread::current());
+    }
+
+    /// Ends a job by sending its result. An unwanted result is dropped, which may block.
+    pub fn finish<T>(&self, done: oneshot::Sender<T>, result: T) {
+        if !done.is_closed() {
+            self.release_thread();
+            drop(done.send(result));
+        }
     }
 
     fn work(&self) {
@@ -205,10 +223,39 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_sequence_of_jobs_uses_one_thread_even_if_its_owner_runs_first() {
+        static POOL: Pool = Pool::new(64, Duration::from_secs(60));
+        /// Starts the next job before the thread of the last one has returned to the pool.
+        struct Owner(u32, mpsc::Sender<()>);
+        impl Wake for Owner {
+            fn wake(self: Arc<Self>) {
+                match self.0 {
+                    0 => self.1.send(()).unwrap(),
+                    left => start(Owner(left - 1, self.1.clone())),
+                }
+            }
+        }
+        fn start(owner: Owner) {
+            let ((done, mut result), waker) = (oneshot::channel(), Waker::from(Arc::new(owner)));
+            let polled = Pin::new(&mut result).poll(&mut Context::from_waker(&waker));
+            assert!(polled.is_pending());
+            let job = move || {
+                POOL.finish(done, ());
+                drop(result);
+            };
+            POOL.run(Box::new(job)).unwrap();
+        }
+        let (end, ended) = mpsc::channel();
+        start(Owner(10, end));
+        ended.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert_eq!(lock(&POOL.state).threads, 1);
+    }
+
     #[tokio::test]
     async fn a_task_that_yields_shares_the_last_thread() {
         static POOL: Pool = Pool::new(1, Duration::ZERO);
-        let (done, finished) = tokio::sync::oneshot::channel();
+        let (done, finished) = oneshot::channel();
         let (release, released) = mpsc::channel::<()>();
         let task = async move {
             while released.try_recv().is_err() {
