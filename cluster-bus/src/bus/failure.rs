@@ -46,7 +46,7 @@ pub(super) struct Health {
     pub(super) unfollowed_since: Option<u64>,
     /// Whether the loss of quorum has been broadcast.
     pub(super) told_unfollowed: bool,
-    /// The result of [`Bus::is_healthy`] on the last tick.
+    /// The result of [`Bus::is_healthy`] on the last tick or [`Bus::on_view_published`].
     was_healthy: bool,
     /// Whether any node had [`Node::lacks_quorum`] on the last tick.
     lacks_quorum: bool,
@@ -462,6 +462,12 @@ impl Bus {
     pub fn is_healthy(&self) -> bool {
         let is_enough = !self.health.lacks_quorum || !self.cfg.require_full_coverage;
         self.is_ok() && is_enough && self.shard_is_led()
+    }
+
+    /// Records that the host has published the current view. It may show a brief loss of health
+    /// between two ticks, which the next tick must then correct.
+    pub fn on_view_published(&mut self) {
+        self.health.was_healthy = self.is_healthy();
     }
 
     /// Marks the primaries with slots that have reported having no quorum for at least one node

@@ -683,6 +683,7 @@ impl ClusterHost {
         if makes_table {
             let before = self.table.as_deref();
             let table = Arc::new(next_routing(&self.node.bus, &self.ctl.options, before));
+            self.node.bus.on_view_published();
             let shown = ToExecutor::Routing(table.clone());
             self.routing_due = self.executor.try_send(shown).is_err();
             self.table = Some(table);
@@ -746,9 +747,10 @@ fn send_all(executor: &ExecutorHandle, queue: &mut VecDeque<ToExecutor>) {
 mod tests {
     use super::*;
     use crate::cluster::AsyncShard;
-    use holdfast_cluster_bus::Reach;
+    use holdfast_cluster_bus::{CommittedShard, Reach};
     use holdfast_executor::executor::ConnId;
     use holdfast_executor::mailbox::{ExecutorInbox, Wake, executor_queue};
+    use holdfast_ids::{ShardRole, SlotSet};
     use holdfast_raft_log::disk::MemDisk;
     use holdfast_resp::Proto;
     use std::path::Path;
@@ -838,6 +840,37 @@ mod tests {
         let other = tokio::spawn(async {});
         host.settle().await.expect("there is room");
         assert!(other.is_finished());
+    }
+
+    #[tokio::test]
+    async fn a_tick_corrects_a_table_that_shows_a_brief_loss_of_the_lease() {
+        let (mut host, _inbox) = host(MemDisk::new()).await;
+        let (now, bus) = (host.node.now(), &mut host.node.bus);
+        bus.reconfigure(BusConfig {
+            quorum: true,
+            require_full_coverage: false,
+            ..BusConfig::default()
+        });
+        let shard = CommittedShard {
+            shard: bus.my_shard(),
+            role: ShardRole::Primary,
+            primary: None,
+            slots: SlotSet::default(),
+            leaving: Vec::new(),
+            claims: Vec::new(),
+            put_aside: 0,
+        };
+        bus.set_self(shard, now);
+        host.settle().await.expect("there is room");
+        for has_lease in [true, false, true] {
+            host.node.bus.set_followed(has_lease, now);
+            match has_lease {
+                true => host.on_event(HostEvent::Bus(BusEvent::Tick), &mut AsyncShard),
+                false => host.routing_due = true,
+            }
+            host.settle().await.expect("there is room");
+            assert_eq!(host.table().expect("a table").is_healthy, has_lease);
+        }
     }
 
     fn argv(line: &str) -> Vec<Bytes> {
