@@ -81,14 +81,11 @@ impl Replicator {
                 Ok(String::new())
             }
             Kind::Survey => Ok(self.describe_shard(self.read_log().await)),
-            // The requester was deposed, so it cannot take over. This shard may have done so since.
-            Kind::Fence if ShardId::parse(text.as_bytes()).is_some_and(|it| self.leads(it)) => {
-                Ok(self.describe_shard(None))
-            }
             Kind::Fence => {
+                let successor = ShardId::parse(text.as_bytes()).ok_or("")?;
                 // Let the current change finish. Two shards may be fencing each other.
                 let _turn = timeout(EXCHANGE_LIMIT / 2, self.turn.lock()).await;
-                Ok(self.describe_shard(self.commit(Proposal::Fence).await))
+                Ok(self.describe_shard(self.commit(Proposal::Fence { successor }).await))
             }
             Kind::Key => Ok(String::from_utf8_lossy(&self.feed.latest().state.key_hash()).into()),
             Kind::Footprint => {

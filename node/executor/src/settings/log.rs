@@ -36,8 +36,8 @@ pub struct LogView {
 pub enum Proposal {
     /// Changes nothing. Its commit proves that the primary has applied all earlier changes.
     Barrier,
-    /// Stops this shard from ordering changes.
-    Fence,
+    /// Stops this shard from ordering changes, so that another shard can take over.
+    Fence { successor: ShardId },
     /// Continues the order in this shard from this node's map, unless [`LogView::sequence`] has
     /// changed. A merged map is converted.
     TakeOver { sequence: u64 },
@@ -246,6 +246,7 @@ pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::
         let is_valid = change.len() <= ENTRY_BYTES_MAX && map.order().is_some();
         is_valid.then(|| (change.into(), Some(line(&ORDER.into()))))
     };
+    let own_shard = ex.core.shard.journal.slots()?.shard();
     let (change, expected) = match proposal {
         Proposal::Barrier => {
             ex.shared_settings.log.is_standby = ex.core.is_standby();
@@ -255,7 +256,9 @@ pub(super) fn propose(ex: &mut Executor, proposal: Proposal) -> Option<oneshot::
         Proposal::Draft(_) if ex.shared_settings.log.is_standby != ex.core.is_standby() => {
             return None;
         }
-        Proposal::Fence => (FENCE, None),
+        // A deposed primary of this shard cannot take over, and this node may have done so since.
+        Proposal::Fence { successor } if successor == own_shard => return None,
+        Proposal::Fence { .. } => (FENCE, None),
         Proposal::TakeOver { sequence } => {
             // A shard that has been drained meanwhile may be about to dissolve.
             let shard = read(ex).filter(|it| it.is_eligible)?.shard;
@@ -298,6 +301,16 @@ impl Executor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_another_shard_can_fence_the_log() {
+        let mut t = crate::tests::logged::leader(Level::NEWEST);
+        let own = t.ex.core.shard.journal.slots().expect("a log").shard();
+        for (successor, is_proposed) in [(own, false), (ShardId([7; 20]), true)] {
+            let proposed = propose(&mut t.ex, Proposal::Fence { successor });
+            assert_eq!(proposed.is_some(), is_proposed);
+        }
+    }
 
     #[test]
     fn only_an_unknown_map_is_decoded() {

@@ -26,7 +26,7 @@ mod leadership;
 mod limits;
 mod links;
 mod listeners;
-mod logged;
+pub(crate) mod logged;
 mod maintenance;
 mod memory_room;
 mod migrate;
