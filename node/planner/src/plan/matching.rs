@@ -355,9 +355,14 @@ impl<'a> Matched<'a> {
 
     /// Checks that all named nodes answer. Before founding, a silent one may have the cluster.
     pub fn all_answer(&self) -> Result<(), String> {
+        self.all_answer_except(|_| false)
+    }
+
+    pub fn all_answer_except(&self, is_exempt: impl Fn(&Node) -> bool) -> Result<(), String> {
         let cluster = self.cluster;
+        let is_settled = |node: &Node| node.answers() || is_exempt(node);
         let mut names = self.shape.members().chain(&cluster.seeds);
-        let silent = names.find(|name| !cluster.find(name).is_some_and(Node::answers));
+        let silent = names.find(|name| !cluster.find(name).is_some_and(is_settled));
         silent.map_or(Ok(()), |name| Err(cluster.silence(name)))
     }
 

@@ -144,15 +144,15 @@ fn check_unneeded(matched: &Matched<'_>, node: &Node) -> Result<(), String> {
     {
         return Ok(());
     }
+    if !matched.is_founded() {
+        return matched.all_answer_except(|it| it.id() == id);
+    }
     let is_unused_witness = node.peer.is_witness && is_in_no_shard;
-    if !matched.is_founded() || node.has_address() && !is_unused_witness {
+    if node.has_address() && !is_unused_witness {
         matched.all_known()?;
     }
     // No primary vouches that the node has no data, so all slots must be accounted for.
-    if matched.is_founded() {
-        super::slots::all_served(matched)?;
-    }
-    Ok(())
+    super::slots::all_served(matched)
 }
 
 /// Dissolves the omitted shards whose slots have moved.

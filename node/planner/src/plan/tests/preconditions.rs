@@ -223,3 +223,27 @@ fn a_lost_witness_of_an_undrained_shard_does_not_hide_what_delays_the_drain() {
     let next = next_step(&declared(&["a1 b1 c1 d1"]), &cluster);
     assert_eq!(next, Next::Wait(cluster.silence("b1:6379")));
 }
+
+/// The shard would lose the voter once gossip tells its primary that the node was forgotten.
+#[test]
+fn no_node_is_forgotten_while_only_a_newcomer_without_a_slot_map_answers() {
+    let world = World::cluster(&TWO[..1]).with_empty("w2").met("w2");
+    let world = world.without("a1 b1 w1").with("w2", |report| {
+        report.peers.iter_mut().for_each(|it| it.slots.clear());
+    });
+    let next = next_step(&declared(&["a1 b1 w2"]), &world.observe());
+    assert!(matches!(next, Next::Wait(_)), "{next:?}");
+}
+
+#[test]
+fn a_lost_node_can_be_forgotten_before_the_cluster_is_founded() {
+    let world = World::cluster(&TWO[..1]).with_empty("w2").met("w2");
+    let world = world.without("w2").with_all(|report| {
+        report.me.slots.clear();
+        report.usage.keys = 0;
+        report.peers.iter_mut().for_each(|it| it.slots.clear());
+        report.logs.iter_mut().for_each(|it| it.slots.clear());
+    });
+    let lines = plan(&declared(&TWO[..1]), &world.observe());
+    assert_eq!(lines[0], "remove w2, which is down, from the cluster");
+}
