@@ -48,6 +48,8 @@ struct Run {
     stable: RefCell<BTreeSet<usize>>,
     /// The IDs of the nodes that the planner could not empty, because they did not answer.
     forgotten: RefCell<BTreeSet<String>>,
+    /// The IDs of the nodes that the planner has told to reset themselves.
+    reset: RefCell<BTreeSet<String>>,
     /// The machines that left a shape before it was reached, while one of them was being added.
     abandoned: RefCell<BTreeSet<usize>>,
     /// The removed machines that stay down until a shape lists them again, or until a later outage.
@@ -66,6 +68,7 @@ pub async fn play(world: World, clients: Clients, root: Rng) {
         is_founded: Cell::default(),
         stable: RefCell::default(),
         forgotten: RefCell::default(),
+        reset: RefCell::default(),
         abandoned: RefCell::default(),
         decision: RefCell::default(),
         on_step: Cell::default(),

@@ -98,6 +98,7 @@ async fn drive(run: &Run, shape: &Shape, unreachable: Option<SocketAddr>, rng: &
                 let names = shape.shards.iter().flat_map(|it| &it.nodes);
                 for node in names.filter_map(|it| cluster.find(it)) {
                     run.forgotten.borrow_mut().remove(node.id());
+                    run.reset.borrow_mut().remove(node.id());
                 }
                 return;
             }
@@ -145,7 +146,12 @@ async fn empty_orphans(run: &Run, cluster: &Cluster) {
     let names = names.chain(survivors.chain(strangers).map(|it| it.name.as_str()));
     for machine in names.filter_map(|it| run.machine_at(it.parse().ok()?)) {
         let id = run.ask(machine, &["CLUSTER", "MYID"]).await;
-        if id.is_ok_and(|id| run.forgotten.borrow().contains(&id)) {
+        // A reset can fail after the shard has removed the node, which then outlives the shard too.
+        let is_orphan = cluster.orphans.contains(&run.addr(machine).to_string());
+        let was_removed = |id: String| {
+            run.forgotten.borrow().contains(&id) || is_orphan && run.reset.borrow().contains(&id)
+        };
+        if id.is_ok_and(was_removed) {
             let world = run.world.clone();
             world.note(format_args!("the operator empties n{machine}"));
             // A task of its own, so that killing the driver does not leave the machine down.
@@ -237,6 +243,9 @@ async fn execute(run: &Run, step: &Step, cluster: &Cluster, rng: &mut Rng) {
     let addr = |id: &str| cluster.nodes[id].name.parse::<SocketAddr>().ok();
     if let Step::Forget { node, .. } = step {
         run.forgotten.borrow_mut().insert(node.clone());
+    }
+    if let Step::Reset { node } = step {
+        run.reset.borrow_mut().insert(node.clone());
     }
     if let Some(listener) = run.on_step.take() {
         let _ = listener.send(step.clone());
