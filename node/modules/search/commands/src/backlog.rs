@@ -49,8 +49,8 @@ impl Pending {
     }
 }
 
-/// Hashes that have an indexed field with an expiry time. A replica hides an expired field before
-/// it receives the deletion, so the hash must be reindexed even though it has not changed.
+/// Hashes, each with the expiry time of one of its fields. A hash must be reindexed when the clock
+/// crosses that time, even though it has not changed.
 #[derive(Default)]
 pub(crate) struct Expiring {
     by_time: BTreeSet<(u64, Key)>,
@@ -59,8 +59,7 @@ pub(crate) struct Expiring {
 }
 
 impl Expiring {
-    /// Sets the last millisecond at which the key's indexed document is valid, or clears it with
-    /// `None`.
+    /// Sets the last millisecond at which the key's field exists, or clears it with `None`.
     pub fn set(&mut self, key: &Key, at_ms: Option<u64>) {
         if !self.by_key.is_empty()
             && let Some(old_ms) = self.by_key.remove(key)
@@ -81,9 +80,20 @@ impl Expiring {
         self.by_time.first().map(|it| it.0)
     }
 
-    /// Iterates over the keys with an expired field.
-    pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
-        let due = self.by_time.iter().take_while(move |it| it.0 < now_ms);
-        due.map(|(_, key)| key)
+    pub fn last_ms(&self) -> Option<u64> {
+        self.by_time.last().map(|it| it.0)
+    }
+
+    /// Iterates over the keys whose field has expired.
+    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
+        let expired = self.by_time.iter().take_while(move |it| it.0 < now_ms);
+        expired.map(|(_, key)| key)
+    }
+
+    /// Iterates over the keys whose field has not expired.
+    pub fn unexpired(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
+        let latest_first = self.by_time.iter().rev();
+        let unexpired = latest_first.take_while(move |it| it.0 >= now_ms);
+        unexpired.map(|(_, key)| key)
     }
 }

@@ -100,7 +100,12 @@ pub(crate) struct Live {
     pub cold: BTreeSet<Key>,
     pub pace: Pace,
     pub lookup: Lookup,
+    /// The first indexed field of each hash to expire. A replica hides it before it receives the
+    /// deletion.
     expiring: Expiring,
+    /// The last field of each hash that was left out as expired, but is still stored. It exists
+    /// again if the time goes back, as when a restarted node learns its shard's time.
+    omitted: Expiring,
     backfill: Option<Backfill>,
     /// Whether changes were missed, which invalidates the entire index.
     is_lost: bool,
@@ -155,6 +160,7 @@ impl Live {
             pace: Pace::default(),
             lookup: Lookup::Done,
             expiring: Expiring::default(),
+            omitted: Expiring::default(),
             backfill: None,
             is_lost: false,
             overflow: None,
@@ -326,6 +332,7 @@ impl Live {
     fn postpone(&mut self, key: &Key, needed: usize) {
         self.index_mut().remove(key);
         self.expiring.set(key, None);
+        self.omitted.set(key, None);
         if !self.lacks_memory() {
             let message = "The node does not have enough memory to index the document";
             self.failures.add(message, key);
@@ -498,10 +505,18 @@ impl Live {
             || self.due(now_ms).count() > DUE_MAX
     }
 
-    /// Iterates over the hashes with an expired indexed field. The list is complete unless the
-    /// index is behind.
+    /// Iterates over the hashes with an indexed field that has expired, or an omitted one that has
+    /// not. The list is complete unless the index is behind.
     pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
-        self.expiring.due(now_ms).take(DUE_MAX + 1)
+        let expired = self.expiring.expired(now_ms);
+        let due = expired.chain(self.omitted.unexpired(now_ms));
+        due.take(DUE_MAX + 1)
+    }
+
+    /// Returns the time at which to index changes while expiring as few fields as possible: the
+    /// earliest that brings no expired field back.
+    pub fn settled_ms(&self, now_ms: u64) -> u64 {
+        self.omitted.last_ms().map_or(0, |it| now_ms.min(it + 1))
     }
 
     /// Returns a time up to which expired fields cannot put the index behind, if they ever can.
@@ -642,6 +657,8 @@ impl Live {
             return KEY_US;
         }
         let source = stored.and_then(|(value, _)| Source::of(value.resident()?, now_ms));
+        let omitted = source.and_then(|source| self.reader.last_expired(source));
+        self.omitted.set(key, omitted);
         // A hash whose fields have all expired is about to be deleted.
         let source =
             source.filter(|it| !matches!(it, Source::Hash(it) if it.iter().next().is_none()));

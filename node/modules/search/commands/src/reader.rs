@@ -223,8 +223,20 @@ impl Reader {
         let Source::Hash(hash) = source else {
             return None;
         };
+        hash.first_expiry(self.field_names())
+    }
+
+    /// Returns the latest expiry time among the expired fields that the document would depend on.
+    pub fn last_expired(&self, source: Source<'_>) -> Option<u64> {
+        let Source::Hash(hash) = source else {
+            return None;
+        };
+        hash.last_expired(self.field_names())
+    }
+
+    fn field_names(&self) -> impl Iterator<Item = &[u8]> {
         let places = self.fields.iter().chain(self.text_places());
-        hash.first_expiry(places.map(|place| &place.text[..]))
+        places.map(|place| &place.text[..])
     }
 }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use holdfast_engine::ValueRef;
 use holdfast_engine::types::HashValue;
-use holdfast_engine::types::hash_value::NO_EXPIRY;
+use holdfast_engine::types::hash_value::{ALL_FIELDS, NO_EXPIRY};
 use holdfast_engine::types::listpack::Elem;
 use holdfast_json::{Dialect, Document, Fault, Node, Path};
 
@@ -62,6 +62,19 @@ impl<'a> Fields<'a> {
         let any = self.iter().next().and_then(|(name, _)| expiry(&name));
         let times = names.filter_map(expiry).chain(any);
         times.filter(|at_ms| *at_ms != NO_EXPIRY).min()
+    }
+
+    /// Returns the latest expiry time among the named fields that have expired, or among all fields
+    /// if none is left.
+    pub fn last_expired<'n>(self, names: impl Iterator<Item = &'n [u8]>) -> Option<u64> {
+        if !self.hash.has_expiring() {
+            return None;
+        }
+        if self.iter().next().is_none() {
+            return self.hash.iter().map(|(.., at_ms)| at_ms).max();
+        }
+        let times = names.filter_map(|name| self.hash.expiry(name, ALL_FIELDS));
+        times.filter(|at_ms| *at_ms < self.now_ms).max()
     }
 }
 

@@ -131,7 +131,10 @@ impl Derived for State {
             // Unless the index is behind, do not reindex hashes with expired fields here. The next
             // query does that, because it must delete the fields before it omits them from its
             // results.
-            let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
+            let at_ms = match live.is_behind(now_ms) {
+                true => now_ms,
+                false => live.settled_ms(now_ms),
+            };
             live.is_frozen() || live.advance(engine, at_ms, &mut budget_us) || live.awaits_values()
         });
         let short = self

@@ -307,7 +307,7 @@ pub(crate) fn early_deletions(
         && !schema.skip_initial_scan
         && schema.prefixes.iter().all(|it| allows_prefix(it, may_use))
         && !live.is_behind(now_ms)
-        && live.advance(engine, 0, &mut { usize::MAX })
+        && live.advance(engine, live.settled_ms(now_ms), &mut { usize::MAX })
         && !live.is_over_limit()
         && !live.lacks_memory();
     let batch = is_due.then(|| live.drop_batches.next(live.index.len(), now_ms))?;

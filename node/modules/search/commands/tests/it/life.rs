@@ -83,13 +83,14 @@ fn random_command(rng: &mut Rng) -> String {
     }
 }
 
-/// Randomly runs one of the engine's background tasks, or advances the clock.
+/// Randomly runs one of the engine's background tasks, or moves the clock.
 fn random_upkeep(node: &mut Node, rng: &mut Rng) {
     match rng.below(30) {
         0..3 => drop(node.engine.active_expire_step(node.now_ms, 3, &mut node.fx)),
         3 => drop(node.engine.evict_one(node.now_ms, rng, &mut node.fx, || 0)),
         4..10 => drop(node.engine.derive_step(node.now_ms)),
         10..16 => node.now_ms += rng.below(100),
+        16 => node.now_ms -= rng.below(100),
         _ => {}
     }
 }
@@ -227,6 +228,34 @@ fn hash_leaves_index_when_its_last_unindexed_field_expires() {
     for hits in ["[1]", "[1]", "[0]"] {
         assert_eq!(total(&mut node), hits);
         node.now_ms += 11;
+    }
+}
+
+/// A restarted node builds its indexes by its own clock, before it learns its shard's time.
+#[test]
+fn expired_fields_return_to_the_index_when_the_time_goes_back() {
+    // The larger count is more than a query reindexes by itself.
+    for count in [4, 4000] {
+        let mut node = Node::new(false, 1);
+        fill(&mut node, count);
+        for n in 0..count {
+            let fields = ["1 tag", "2 tag n"][n % 2];
+            node.run(&format!("HPEXPIRE d:{n} 1000 FIELDS {fields}"));
+        }
+        let expiry_ms = node.now_ms + 1000;
+        node.now_ms += 60_000;
+        node.run(HASHES);
+        node.mode = Mode::Replica;
+        for (now_ms, keys) in [(expiry_ms + 1, count / 2), (expiry_ms, count)].repeat(2) {
+            node.now_ms = now_ms;
+            // The query wakes the index. The steps must come to an end.
+            total(&mut node);
+            assert!((0..100_000).any(|_| !node.engine.derive_step(now_ms)));
+            assert!(!node.engine.derive_step(now_ms));
+            assert_eq!(total(&mut node), format!("[{keys}]"));
+            let red = scanned(&mut node, |key| format!("HGET {key} tag"), r#""red""#);
+            assert_eq!(found(&mut node, "h", "@tag:{red}"), red, "{count} keys");
+        }
     }
 }
 
