@@ -10,6 +10,7 @@ use crate::membership::{Shards, id_files, witness_records};
 use crate::requests::quorum;
 use crate::settings::Settings;
 use futures_util::stream::{self, StreamExt};
+use holdfast_cluster_bus::NodesConf;
 use holdfast_executor::config::plain_text;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
@@ -107,14 +108,16 @@ async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
     id_files::clear(disk, from).await
 }
 
-/// Refuses to start with a `nodes.conf` that fails its checksum.
-async fn check_conf(disk: &dyn Disk, path: &Path) -> Result<(), ControlError> {
-    // The bus reports a file that cannot be read.
+/// Returns the text of `nodes.conf`. It is empty after a read error, which the bus reports.
+async fn conf_text(disk: &dyn Disk, path: &Path) -> String {
     let file = disk::read_all(disk, path, CONF_MAX_BYTES).await;
     let file = file.unwrap_or_default();
-    if !conf_checksum::is_damaged(&String::from_utf8_lossy(
-        &plain_text(&file).unwrap_or_default(),
-    )) {
+    String::from_utf8_lossy(&plain_text(&file).unwrap_or_default()).into_owned()
+}
+
+/// Refuses to start with a `nodes.conf` that fails its checksum.
+async fn check_conf(disk: &dyn Disk, path: &Path) -> Result<(), ControlError> {
+    if !conf_checksum::is_damaged(&conf_text(disk, path).await) {
         return Ok(());
     }
     Err(ControlError::Files(format!(
@@ -125,27 +128,36 @@ async fn check_conf(disk: &dyn Disk, path: &Path) -> Result<(), ControlError> {
     )))
 }
 
-/// Returns this node's ID according to its logs, for a node whose ID file is missing. Returns
-/// `None` if no readable log records an ID, or if the logs disagree.
-async fn name_in_logs(
+/// Returns the ID of a node whose ID file is missing: the one in its logs, or else the one in
+/// `nodes.conf`, since a damaged or empty log records none. Returns `None` if the node has no log,
+/// or if its logs disagree.
+async fn recover_name(
     disk: &Arc<dyn Disk>,
     settings: &Settings,
 ) -> Result<Option<NodeId>, ControlError> {
     if disk.stat(&settings.raft_dir).await?.is_none() {
         return Ok(None);
     }
-    let mut names = Vec::new();
+    let (mut has_log, mut names) = (false, Vec::new());
     for entry in disk.list(&settings.raft_dir).await? {
         if entry.is_dir && entry.name.parse::<ShardId>().is_ok() {
+            has_log = true;
             let log = member::usable_log(disk, &settings.raft_dir.join(&entry.name)).await?;
             names.extend(log.and_then(|log| log.name()));
         }
     }
     names.dedup();
-    let [name] = names[..] else { return Ok(None) };
+    let (name, source) = match names[..] {
+        [name] => (Some(name), "the log"),
+        [] if has_log && settings.has_bus => {
+            let conf = NodesConf::parse(&conf_text(&**disk, &settings.nodes_conf).await);
+            let myself = conf.ok().and_then(|conf| conf.myself());
+            (myself.map(|(name, _)| name), "nodes.conf")
+        }
+        _ => return Ok(None),
+    };
     let file = settings.name_file.display();
-    info!("{file} is missing. Using the ID {name} from the log");
-    Ok(Some(name))
+    Ok(name.inspect(|name| info!("{file} is missing. Using the ID {name} from {source}")))
 }
 
 /// Returns the advice for a node that can no longer use its directory.
@@ -242,9 +254,6 @@ pub(crate) async fn read_files(
     settings: &Settings,
 ) -> Result<Files, ControlError> {
     let mut named = id_files::read(&**disk, &settings.name_file).await?;
-    if named.is_none() && settings.quorum {
-        named = name_in_logs(disk, settings).await?;
-    }
     if settings.cluster && settings.quorum {
         enter_cluster(&**disk, settings).await?;
     }
@@ -256,6 +265,9 @@ pub(crate) async fn read_files(
             Err(damage) if !settings.quorum => warn!("{damage}"),
             checked => checked?,
         }
+    }
+    if named.is_none() && settings.quorum {
+        named = recover_name(disk, settings).await?;
     }
     Ok(Files { named, had_conf })
 }

@@ -403,6 +403,29 @@ fn a_deleted_node_id_is_read_from_the_log() {
     assert_survives(&mut cluster, primary, replica);
 }
 
+/// The log records the node's ID in its members, which cannot be read without the snapshot.
+#[test]
+fn a_deleted_node_id_is_read_from_nodes_conf_if_the_log_is_damaged() {
+    let (mut cluster, [primary, replica, _]) = server(Cluster::new());
+    wait_reply(&mut cluster, replica, "INFO durability", "health:ready");
+    let dir = cluster.node_dir(replica).join("raft");
+    cluster.wait("nodes.conf", |_| dir.join("nodes.conf").exists());
+    cluster.kill(replica);
+    let shard = cluster
+        .client(primary)
+        .info("durability", "durability_shard");
+    let snapshots = dir.join(shard.expect("a shard")).join("snapshots");
+    std::fs::create_dir_all(&snapshots).expect("a directory");
+    std::fs::write(snapshots.join("current"), [1; 64]).expect("written");
+    let id = std::fs::read(dir.join("node")).expect("the ID file");
+    std::fs::remove_file(dir.join("node")).expect("a file");
+    cluster.spawn(replica);
+    cluster.wait_log(replica, "The damaged log is repaired");
+    wait_reply(&mut cluster, replica, "INFO durability", "health:ready");
+    assert_eq!(std::fs::read(dir.join("node")).expect("the ID file"), id);
+    assert_survives(&mut cluster, primary, replica);
+}
+
 /// Starts a node as a server of its own, writes a key, and stops it with `nodes` configured.
 fn give_own_data(cluster: &mut Cluster, node: NodeRef, nodes: [NodeRef; 3]) {
     cluster.configure(node, "durable-nodes \"\"");

@@ -234,7 +234,7 @@ fn hash_leaves_index_when_its_last_unindexed_field_expires() {
 /// A restarted node builds its indexes by its own clock, before it learns its shard's time.
 #[test]
 fn expired_fields_return_to_the_index_when_the_time_goes_back() {
-    // The larger count is more than a query reindexes by itself.
+    // The larger count exceeds what one query reindexes.
     for count in [4, 4000] {
         let mut node = Node::new(false, 1);
         fill(&mut node, count);
