@@ -155,7 +155,10 @@ fn introductions(shape: &Shape, cluster: &Cluster) -> Result<Next, String> {
 }
 
 fn joins(shape: &Shape, cluster: &Cluster) -> Result<Next, String> {
-    growth::joins(&Matched::new(shape, cluster)?)
+    match growth::joins(&Matched::new(shape, cluster)?)? {
+        Next::Do(Step::Forget { node, .. }) => Err(cluster.silence(cluster.name(&node))),
+        next => Ok(next),
+    }
 }
 
 /// Checks that all data nodes report `cluster_state:ok`, and all nodes have finished joining.

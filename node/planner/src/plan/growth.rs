@@ -4,6 +4,7 @@ use super::Next;
 use super::capacity::check_successor;
 use super::formation::loaded;
 use super::matching::{Matched, Wanted};
+use super::removal::before_reuse;
 use crate::cluster::Node;
 use crate::{Condition, NodeReport, Step};
 
@@ -85,6 +86,7 @@ fn join(matched: &Matched<'_>, wanted: &Wanted<'_>) -> Result<Next, String> {
     let absent = wanted.unknown.or(absent.map(|node| node.name.as_str()));
     let absent = absent.map_or(Ok(Next::Done), |name| Err(cluster.silence(name)));
 
+    let mut preparations = Vec::new();
     for node in wanted.nodes.iter().filter(|node| node.answers()) {
         if !is_missing(node) {
             if let Some(learner) = member(node).filter(|it| !it.is_voter) {
@@ -111,8 +113,13 @@ fn join(matched: &Matched<'_>, wanted: &Wanted<'_>) -> Result<Next, String> {
         if node.reports(|it| it.peer(primary.id()).is_none()) {
             return Err(format!("{} has not met {}", node.name, primary.name));
         }
+        // A node that is held up in its former shard must not delay the others.
+        if let Some(next) = before_reuse(matched, node).transpose() {
+            preparations.push(next);
+            continue;
+        }
         let (node, primary) = (node.peer.id.clone(), primary.peer.id.clone());
         return Ok(Next::Do(Step::Join { node, primary }));
     }
-    absent
+    Ok(Next::first(preparations.into_iter().chain([absent])))
 }

@@ -121,11 +121,20 @@ impl<'a> Wanted<'a> {
         cluster: &'a Cluster,
         may_be_down: bool,
     ) -> Result<(&'a Shard, &'a Node), String> {
+        self.complete_except(cluster, may_be_down, |_| false)
+    }
+
+    pub fn complete_except(
+        &self,
+        cluster: &'a Cluster,
+        may_be_down: bool,
+        is_exempt: impl Fn(&'a Node) -> bool,
+    ) -> Result<(&'a Shard, &'a Node), String> {
         if let Some(name) = self.unknown {
             return Err(cluster.silence(name));
         }
         let (home, primary) = self.primary(cluster)?;
-        for node in &self.nodes {
+        for node in self.nodes.iter().filter(|it| !is_exempt(it)) {
             let (id, name) = (node.id(), &node.name);
             match (node.answers(), home.member(id)) {
                 (false, Some(member)) if may_be_down && member.is_voter => {}

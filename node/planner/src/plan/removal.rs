@@ -77,7 +77,10 @@ fn forget(matched: &Matched<'_>, node: &Node) -> Result<Next, String> {
     for shard in cluster.shards_of(id) {
         match matched.wanted(shard) {
             Some(wanted) => {
-                wanted.complete(cluster, true)?;
+                // A node whose former shard has the silent one too may be unable to join before.
+                let is_held =
+                    |it| former_shard(matched, it).is_some_and(|it| it.member(id).is_some());
+                wanted.complete_except(cluster, true, is_held)?;
                 wanted.none_leaving()?;
             }
             None if cluster.has_data(shard) && shard.primary.is_none() => {
@@ -190,22 +193,9 @@ pub(super) fn check_settings_moved(matched: &Matched<'_>, shard: &str) -> Result
     }))
 }
 
-fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
-    let (cluster, name) = (matched.cluster, shard.name());
-    matched.all_known()?;
-    if shard.log.is_standby {
-        return Ok(Next::Refuse(super::REMOVAL_ORDER.into()));
-    }
-    if shard.log.held_keys > 0 && shard.log.migrations.is_empty() {
-        return Ok(Next::Refuse(format!(
-            "shard {name} holds {} keys that may be the only copies. Resolve them first: see \
-             CLUSTER GETHELDSLOTS on its primary",
-            shard.log.held_keys
-        )));
-    }
-    if cluster.has_data(shard) {
-        return Err(format!("shard {name} still has slots or keys"));
-    }
+/// Checks that nothing awaits the last changes of a drained shard.
+fn check_handed_over(matched: &Matched<'_>, shard: &Shard) -> Result<(), String> {
+    let name = shard.name();
     if shard.log.awaits_archive && !matched.shape.force {
         return Err(format!(
             "{} lacks the last writes of shard {name}. If its archiver has stopped, start \
@@ -227,6 +217,83 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
              it catch up, or pass --force"
         ));
     }
+    Ok(())
+}
+
+/// Forgets one of the `nodes` that does not answer. Returns `None` if all do.
+fn forget_silent(matched: &Matched<'_>, nodes: &[&Node]) -> Option<Next> {
+    let silent: Vec<_> = nodes.iter().filter(|node| !node.answers()).collect();
+    if let Some(node) = silent.iter().find(|it| may_be_restarting(it)) {
+        return Some(Next::Wait(matched.cluster.silence(&node.name)));
+    }
+    (!silent.is_empty()).then(|| Next::first(silent.iter().map(|it| forget(matched, it))))
+}
+
+/// Returns the shard, which has no data, that a listed data node must leave for its new one.
+fn former_shard<'a>(matched: &Matched<'a>, node: &'a Node) -> Option<&'a Shard> {
+    matched.cluster.shards_of(node.id()).find(|shard| {
+        let is_target = matched.wanted(shard).is_some_and(|it| it.lists(node.id()));
+        !node.peer.is_witness && !is_target && node.reports(|it| it.log(&shard.id).is_some())
+    })
+}
+
+/// Returns what must happen before a listed data node leaves its former shard, if anything.
+/// [`drained_shards`] skips that shard, because the shape keeps the node.
+pub(super) fn before_reuse<'a>(
+    matched: &Matched<'a>,
+    node: &'a Node,
+) -> Result<Option<Next>, String> {
+    let cluster = matched.cluster;
+    // A node that is starting has not reported its log yet.
+    if !node.peer.is_witness && node.reports(|it| it.condition == Condition::Loading) {
+        return Err(format!("{} is loading", node.name));
+    }
+    let Some(shard) = former_shard(matched, node) else {
+        return Ok(None);
+    };
+    if matched.wanted(shard).is_none() {
+        if shard.log.is_standby {
+            return Ok(Some(Next::Refuse(super::REMOVAL_ORDER.into())));
+        }
+        check_handed_over(matched, shard)?;
+    }
+    if !cluster.is_in_use(shard) {
+        return Ok(None);
+    }
+    if shard.primary.is_none() {
+        return Err(matched.no_primary(shard));
+    }
+    let others = || shard.members().filter(|it| it.id != node.id());
+    let node_of = |it: &Member| &cluster.nodes[&it.id];
+    let running = Voters::of(others().filter(|it| it.is_voter).map(node_of))
+        .without(|it| cluster.report(&it.id).is_none());
+    // The last data node removes the witnesses as it leaves.
+    if running.can_lose().is_some() || others().all(|it| it.is_witness) {
+        return Ok(None);
+    }
+    // The shard refuses to remove a node without which it would stop.
+    matched.all_known()?;
+    let nodes = Vec::from_iter(others().map(node_of));
+    Ok(forget_silent(matched, &nodes))
+}
+
+fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
+    let (cluster, name) = (matched.cluster, shard.name());
+    matched.all_known()?;
+    if shard.log.is_standby {
+        return Ok(Next::Refuse(super::REMOVAL_ORDER.into()));
+    }
+    if shard.log.held_keys > 0 && shard.log.migrations.is_empty() {
+        return Ok(Next::Refuse(format!(
+            "shard {name} holds {} keys that may be the only copies. Resolve them first: see \
+             CLUSTER GETHELDSLOTS on its primary",
+            shard.log.held_keys
+        )));
+    }
+    if cluster.has_data(shard) {
+        return Err(format!("shard {name} still has slots or keys"));
+    }
+    check_handed_over(matched, shard)?;
     if matched.is_founded() {
         super::slots::all_served(matched)?;
         super::slots::all_routed(matched)?;
@@ -251,12 +318,8 @@ fn dissolve(matched: &Matched<'_>, shard: &Shard) -> Result<Next, String> {
         let witnesses = shard.members().filter(|it| it.is_witness).map(node_of);
         nodes.extend(witnesses.filter(|it| !it.answers()));
     }
-    let silent: Vec<_> = nodes.iter().filter(|node| !node.answers()).collect();
-    if let Some(node) = silent.iter().find(|it| may_be_restarting(it)) {
-        return Err(cluster.silence(&node.name));
-    }
-    if !silent.is_empty() {
-        return Ok(Next::first(silent.iter().map(|it| forget(matched, it))));
+    if let Some(next) = forget_silent(matched, &nodes) {
+        return Ok(next);
     }
     if nodes.len() == 1 {
         all_notified(matched, shard)?;

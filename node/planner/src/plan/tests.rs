@@ -1,4 +1,5 @@
 mod preconditions;
+mod reuse;
 mod tiering;
 
 use super::*;
