@@ -93,6 +93,16 @@ fn a_node_stays_until_the_archive_has_the_end_of_its_shard() {
 }
 
 #[test]
+fn a_node_stays_in_a_paired_shard_of_a_standby() {
+    let mut cluster = drained(&World::cluster(&SHARDS));
+    drained_shard(&mut cluster).log.is_standby = true;
+    assert_eq!(
+        next_step(&declared(&MERGED), &cluster),
+        Next::Refuse(REMOVAL_ORDER.into())
+    );
+}
+
+#[test]
 fn a_node_stays_while_it_loads_or_its_shard_has_no_primary() {
     let world = World::cluster(&["a1 b1 w1", "c2"]);
     let loading = world.with("c2", |it| it.condition = crate::Condition::Loading.into());
