@@ -338,12 +338,9 @@ impl Operator<'_> {
         value.trim().parse().ok()
     }
 
-    /// Returns whether a node reports that it is a member of its shard and knows a leader.
     async fn is_healthy(&self, machine: usize) -> bool {
         let info = self.tell(machine, &["INFO", "durability"]).await;
-        let info = info.unwrap_or_default();
-        let well = ["durability_member:yes", "durability_log_state:ok"];
-        well.iter().all(|line| info.contains(line)) && !info.contains("leader:-")
+        info.is_some_and(|info| reports_health(&info))
     }
 
     /// Waits until a restarted node is a healthy member again, and replaces it if it is not
@@ -351,27 +348,28 @@ impl Operator<'_> {
     async fn recover(&self, machine: usize) -> Result<bool, Late> {
         let since = self.world.now_us();
         let mut healthy_since = None;
-        loop {
-            let well = self.is_healthy(machine).await;
-            let now_us = self.world.now_us();
-            if well {
+        let is_readmitted = self
+            .until("a restarted node to be ready", async || {
+                let info = self.tell(machine, &["INFO", "durability"]).await;
+                let now_us = self.world.now_us();
+                let Some(info) = info.filter(|info| reports_health(info)) else {
+                    healthy_since = None;
+                    return (now_us > since + RECOVERY_US).then_some(false);
+                };
                 // Require the node to stay healthy for a while. The other members may have accepted
                 // a copy of this node in its place, and the node looks healthy until it learns of
-                // that.
-                if now_us > *healthy_since.get_or_insert(now_us) + HEALTHY_US {
-                    return Ok(true);
-                }
-            } else {
-                healthy_since = None;
-            }
-            if now_us > since + RECOVERY_US && healthy_since.is_none() {
-                self.world.note(format_args!(
-                    "n{machine} does not come back: it is replaced"
-                ));
-                return self.replace(machine, 0).await.map(|()| false);
-            }
-            sleep(RETRY_DELAY).await;
+                // that. It cannot learn while it is cut off, so it must also be ready.
+                let has_lasted = now_us > *healthy_since.get_or_insert(now_us) + HEALTHY_US;
+                (has_lasted && info.contains("durability_ready:1")).then_some(true)
+            })
+            .await?;
+        if !is_readmitted {
+            self.world.note(format_args!(
+                "n{machine} does not come back: it is replaced"
+            ));
+            self.replace(machine, 0).await?;
         }
+        Ok(is_readmitted)
     }
 
     /// Joins an unattached node to `shard`. In half of the changes, the shard's primary is killed
@@ -584,6 +582,12 @@ impl Operator<'_> {
             sleep(RETRY_DELAY).await;
         }
     }
+}
+
+/// Returns whether `INFO durability` says that the node is a member of its shard and knows a leader.
+fn reports_health(info: &str) -> bool {
+    let well = ["durability_member:yes", "durability_log_state:ok"];
+    well.iter().all(|line| info.contains(line)) && !info.contains("leader:-")
 }
 
 /// Extracts the entry names from a `CLUSTER GETHELDSLOTS` reply, for dropping their keys. Skips
