@@ -162,7 +162,7 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
     if steps.iter().any(fills_cache) {
         screen.line("A shard that reaches 'maxmemory' evicts keys, as 'maxmemory-policy' allows.");
     }
-    let is_deleted = |it: &Shard| it.is_durable && deletes_log(&steps, it);
+    let is_deleted = |it: &Shard| it.is_durable && deletes_log(&steps, cluster, it);
     if cluster.shards.iter().any(is_deleted) {
         screen.line(
             "This deletes a shard's log once the active stream readers have its last changes. \
@@ -172,12 +172,13 @@ pub fn show(screen: &mut Screen, steps: &[Step], cluster: &Cluster) {
 }
 
 /// Returns whether the steps remove all data nodes of a shard, and add none.
-fn deletes_log(steps: &[&Step], shard: &Shard) -> bool {
+fn deletes_log(steps: &[&Step], cluster: &Cluster, shard: &Shard) -> bool {
     let (mut removed, mut grows) = (Vec::new(), false);
     for step in steps {
         match step {
             Step::Reset { node } | Step::Forget { node, .. } => removed.push(node),
-            Step::Join { primary, .. } => grows |= shard.member(primary).is_some(),
+            Step::Join { primary, .. } if shard.member(primary).is_some() => grows = true,
+            Step::Join { node, .. } if cluster.is_in_use(shard) => removed.push(node),
             _ => {}
         }
     }
@@ -214,6 +215,30 @@ pub fn warn_of_restart(screen: &mut Screen, shape: &Shape, cluster: &Cluster) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_planner::Observation;
+    use holdfast_planner::report::Member;
+
+    #[test]
+    fn a_log_is_deleted_if_its_last_node_joins_another_shard() {
+        let cluster = Cluster::new(&Observation::new(Vec::new(), false));
+        let shard = |ids: &[&str]| {
+            let mut shard = Shard::default();
+            let member = |id: &&str| Member {
+                id: id.to_string(),
+                ..Member::default()
+            };
+            shard.log.members = ids.iter().map(member).collect();
+            shard
+        };
+        let (node, primary) = ("a".into(), "elsewhere".into());
+        let (join, reset) = (
+            Step::Join { node, primary },
+            Step::Reset { node: "b".into() },
+        );
+        assert!(deletes_log(&[&reset, &join], &cluster, &shard(&["a", "b"])));
+        assert!(!deletes_log(&[&join], &cluster, &shard(&["a", "b"])));
+        assert!(!deletes_log(&[&join], &cluster, &shard(&["a"])), "unused");
+    }
 
     #[test]
     fn cold_values_count_towards_the_size_of_slots() {
