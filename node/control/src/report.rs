@@ -235,7 +235,9 @@ impl Reporter {
             report.usage.disk_bytes = disk.size_bytes.saturating_sub(disk.reserved_bytes);
             report.usage.disk_available_bytes = disk.available_bytes;
             match to {
-                ReportTo::Client(token, known) => {
+                ReportTo::Client(token, known, pending) => {
+                    report.is_leaving |= pending.leave;
+                    report.is_starting_migration = pending.migration;
                     abridge(&mut report, known.as_deref());
                     let mut bytes = Vec::new();
                     write::bulk(&mut bytes, report.encode().as_bytes());

@@ -90,6 +90,8 @@ pub struct NodeReport {
     pub memory_pools: BTreeMap<String, u64>,
     /// Whether the node is leaving a shard, which may still list it as a voter.
     pub is_leaving: bool,
+    /// Whether the node has accepted a slot migration that its log may not list yet.
+    pub is_starting_migration: bool,
     /// One entry per log that the node keeps. Only a witness has several.
     pub logs: Vec<LogReport>,
     pub usage: Usage,

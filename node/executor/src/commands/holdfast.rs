@@ -30,9 +30,8 @@ fn report(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return write::bulk(ex.core.out(id), report.encode().as_bytes());
     }
     let token = ex.core.await_answer(id);
-    ex.core
-        .control
-        .send(ToControl::Report(ReportTo::Client(token, known)));
+    let to = ReportTo::Client(token, known, ex.core.control.pending_changes.kinds());
+    ex.core.control.send(ToControl::Report(to));
 }
 
 fn lock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {

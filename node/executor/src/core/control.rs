@@ -4,6 +4,7 @@
 //! accepting client commands until they have been sent ([`ControlOut::is_congested`]).
 
 use super::logins::SharedLogins;
+use super::pending_changes::{Pending, PendingChanges};
 use crate::account::Charge;
 use crate::connection::ConnId;
 use crate::core::reader_memory::Pools;
@@ -58,8 +59,9 @@ pub struct ClientInfo {
 /// The recipient of this node's report.
 #[derive(Debug)]
 pub enum ReportTo {
-    /// With the digest of the list of nodes that the client already has.
-    Client(DeferredToken, Option<Vec<u8>>),
+    /// With the digest of the list of nodes that the client already has, and the changes that were
+    /// pending when it asked.
+    Client(DeferredToken, Option<Vec<u8>>, Pending),
     Thread(oneshot::Sender<OwnReport>),
 }
 
@@ -217,6 +219,7 @@ pub struct ControlOut {
     gathered: Option<Vec<ToControl>>,
     /// Starts the control thread on demand, if it is not running yet.
     start: Option<StartControl>,
+    pub(crate) pending_changes: PendingChanges,
 }
 
 impl fmt::Debug for ControlOut {

@@ -21,6 +21,7 @@ pub(crate) mod logins;
 pub(crate) mod observer;
 pub(crate) mod output_limits;
 mod pausing;
+pub(crate) mod pending_changes;
 mod postponed;
 pub mod reader_memory;
 pub(crate) mod recorder;

@@ -97,6 +97,8 @@ impl Core {
             reach: c.info.reach(),
         };
         let token = self.await_answer(id);
+        let is_witness = self.config.yes("witness");
+        self.control.pending_changes.begin(token, argv, is_witness);
         self.control.send(crate::core::control::ToControl::Command {
             token,
             argv: argv

@@ -60,6 +60,7 @@ impl Executor {
                 self.retry_woken();
             }
             ToExecutor::Reply { token, bytes } => {
+                self.core.control.pending_changes.end(token);
                 self.on_deferred_reply(token.conn, token.seq, &bytes)
             }
             ToExecutor::Publish {

@@ -94,6 +94,7 @@ impl Executor {
             is_replication_stopped: is_replication_stopped(self),
             memory_pools: self.core.host.memory_pools(),
             is_leaving: false,
+            is_starting_migration: false,
             logs: log.into_iter().collect(),
             usage: usage(self),
             settings: settings::comparable_settings(&self.core, &self.access),

@@ -1,6 +1,7 @@
 //! State for the `HOLDFAST` command, and the conversion of a log's status for its report.
 
 pub use crate::core::control::{OwnReport, PeerLogin, ReportTo};
+pub use crate::core::pending_changes::Pending;
 
 use holdfast_ids::ShardId;
 use holdfast_planner::NodeReport;

@@ -38,6 +38,7 @@ mod modules;
 mod outages;
 mod output;
 mod overload;
+mod pending_changes;
 mod plain_import;
 mod proxy;
 mod queries;

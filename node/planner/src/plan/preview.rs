@@ -207,6 +207,9 @@ fn finish_work_in_progress(cluster: &mut Cluster) {
     }
     // A node that is joining a shard also reports that it is leaving its previous one.
     cluster.reports_mut().for_each(|it| it.is_leaving = false);
+    cluster
+        .reports_mut()
+        .for_each(|it| it.is_starting_migration = false);
     cluster.reports_mut().for_each(|it| it.settings_role = None);
     let logs = cluster.reports_mut().flat_map(|it| &mut it.logs);
     logs.for_each(|it| it.awaits_reader = false);

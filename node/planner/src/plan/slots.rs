@@ -67,6 +67,10 @@ pub(super) fn all_served(matched: &Matched<'_>) -> Result<(), String> {
     if let Some(shard) = matched.existing().find(|it| !it.log.migrations.is_empty()) {
         return Err(format!("slots of shard {} are migrating", shard.name()));
     }
+    let mut nodes = matched.cluster.nodes.values();
+    if let Some(node) = nodes.find(|node| node.reports(|it| it.is_starting_migration)) {
+        return Err(format!("{} is starting a slot migration", node.name));
+    }
     let missing = usize::from(SLOTS) - matched.cluster.served_slots().len();
     let owned: usize = matched.existing().map(|shard| shard.slots.len()).sum();
     match missing {

@@ -121,6 +121,21 @@ fn a_witness_is_no_substitute_for_a_required_replica() {
 }
 
 #[test]
+fn an_empty_shard_stays_while_a_migration_is_starting() {
+    let shape = declared(&TWO[..1]);
+    let mut cluster = World::cluster(&TWO).observe();
+    let drain = &preview(&shape, &cluster).steps[0];
+    preview::apply(&mut cluster, drain);
+    let next = next_step(&shape, &cluster);
+    assert!(matches!(next, Next::Do(Step::Reset { .. })), "{next:?}");
+    let source = cluster.reports_mut().find(|it| it.me.id == "a1");
+    source.unwrap().is_starting_migration = true;
+    let reason = "a1:6379 is starting a slot migration";
+    assert_eq!(next_step(&shape, &cluster), Next::Wait(reason.into()));
+    assert_eq!(preview(&shape, &cluster).end, Next::Done);
+}
+
+#[test]
 fn a_shard_gets_no_slots_while_a_listed_node_is_leaving() {
     let shape = declared(&TWO[..1]);
     let unfounded = World::cluster(&TWO[..1]).with_all(|it| {
