@@ -128,7 +128,7 @@ fn concurrent_transfers_are_serialized() {
 #[test]
 fn a_leader_stays_until_its_successor_can_be_elected() {
     run(async {
-        let cluster = Cluster::new(|_| {});
+        let cluster = Cluster::new(steady);
         let relay = cluster.relay(0, 50 << 20).await;
         let a = cluster.one().await;
         let b = cluster.join(1, Role::Data).await;
